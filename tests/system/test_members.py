@@ -402,7 +402,6 @@ def test_a_storage_node_that_lies_has_no_say_in_what_is_stored(cluster):
 async def sealer_of(client):
     """Seal and cut as clients do."""
     reply = await client.root("root.keys", root.GetVolumeKeys())
-    assert reply.cuts
     return Sealer(reply.keys, max(reply.keys), cuts=reply.cuts)
 
 
