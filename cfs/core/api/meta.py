@@ -16,7 +16,7 @@ Every reply carries `at`, the shard's applied index it reflects; a cache keeps t
 from __future__ import annotations
 
 import enum
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -243,6 +243,13 @@ class Commit(Op, frozen=True, kw_only=True, tag="commit"):
     ctime_ns: int | None = None
 
 
+ClientOp: TypeAlias = (
+    Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
+    | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge
+)  # fmt: skip
+"""Each has its row in `cfs.core.meta.operations`."""
+
+
 class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Apply operations in order, each exactly once, in one Raft entry when they can be.
 
@@ -253,9 +260,7 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     session: int
     first_seq: int
     acked: int
-    ops: tuple[Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit
-               | Acquire | Release | Lock | CopyRange | MakeOrphan | ReserveInos
-               | Charge, ...]  # fmt: skip
+    ops: tuple[ClientOp, ...]
     caller: Caller = Caller()
     """Not looked at: operations carry their own. Older log entries and clients have it."""
     chained: bool = False

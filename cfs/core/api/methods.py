@@ -1,8 +1,10 @@
 """The table of methods: number, name, messages, who may call, and whether a blind retry is safe.
 
-To add one: its messages in a module beside this one, a row here, its handler among those of the
-service that answers it (`cfs.fs.meta.service`, `cfs.fs.root.service`, `cfs.fs.store.service`).
-Earlier releases end the connection at a method they do not know: callers heed `cfs.core.levels`.
+To add one: its messages in a module beside this one, a row here, its function in the `handlers` of
+a service, most often `cfs.fs.meta.service`, `cfs.fs.root.service` or `cfs.fs.store.service`;
+`cfs.cli.meta_node` and `cfs.cli.storage_node` join those of all services. Earlier releases end the
+connection at a method they do not know: it comes with a line in `cfs.core.levels.TABLE`, and is
+called only when the cluster's map has that level.
 
 Authorisation is by the role in the caller's certificate, checked before the message is decoded.
 `idempotent` methods may be sent again after a lost connection without asking; others carry their

@@ -50,26 +50,8 @@ import msgspec
 # ruff: noqa: PLC0414 - these names are given on
 from cfs.core.api.access_times import Accessed as Accessed
 from cfs.core.api.journal import JournalId
-from cfs.core.api.meta import (
-    Acquire,
-    Caller,
-    Commit,
-    CopyRange,
-    Create,
-    Link,
-    Lock,
-    MakeOrphan,
-    OpResult,
-    Release,
-    RemoveXattr,
-    Rename,
-    ReserveInos,
-    Rmdir,
-    SetAttr,
-    SetXattr,
-    Unlink,
-)
-from cfs.core.api.quota import Charge
+from cfs.core.api.meta import Caller, Commit, OpResult
+from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
@@ -87,10 +69,6 @@ from cfs.core.meta.quota_commands import Recount as Recount
 from cfs.core.meta.quota_commands import SetCaps as SetCaps
 
 _FORMAT = Format("a command of a shard", "the metadata node stops", levels=())
-ClientOp: TypeAlias = (
-    Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
-    | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge
-)  # fmt: skip
 
 
 # --- steps of a cross-shard transaction ----------------------------------------------------------

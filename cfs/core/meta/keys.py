@@ -39,11 +39,15 @@ The bucket has five bytes because file offsets reach 2^63. A name's hash is the 
 BLAKE2b-64; its cookie is `(hash58 << 4 | slot) + 3`: above the reserved 0 (start), 1 (`.`) and
 2 (`..`), below 2^63.
 
-To add a record: its key here; its struct and `Codec` in `records`; a command that writes it, with a
-new `LEVEL`, in `commands` and its union `Command`; that command's function in `shard._RUN`. Its
-kind joins `mirror.SHARED` if a second site is to have the record, and `versions._VERSIONED`
-if snapshots show it. The root group has its keys and records in `cfs.core.root.records`.
-A new level is one more line in `cfs.core.levels.TABLE`: its number, and what it brings.
+To add a record:
+
+1. Its key here; its struct and `Codec` in `records`; its bytes in a golden test.
+2. A command that writes it, with a new `LEVEL`, in `commands` and its union `Command`; it results
+   in `Done`, or in a new member of `results.Result`. Its function in `shard._RUN`.
+3. A line for that level in `cfs.core.levels.TABLE`: its number, and what it brings.
+
+A second site gets the kinds of `mirror.SHARED`; snapshots show those of `versions._VERSIONED`. The
+root group has its keys and records in `cfs.core.root.records`.
 """
 
 from __future__ import annotations

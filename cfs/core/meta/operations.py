@@ -1,9 +1,13 @@
 """The table of operations that clients send to a shard: what each does, touches and estimates.
 
-To add one: its message in `cfs.core.api.meta`, with the `LEVEL` it comes with, and in `Mutate.ops`;
-its name in `commands.ClientOp`; a row here. Leaders read the table to know what to latch and to
-recall, replicas to apply, clients to know what of their caches an operation under way makes
-uncertain. A client sends it by `Session.mutate`, as `cfs.fs.client.attributes` does.
+Leaders read the table to know what to latch and to recall, replicas to apply, clients to know what
+of their caches an operation under way makes uncertain, and what its answer must have. To add one:
+
+1. Its message in `cfs.core.api.meta`, with a new `LEVEL`, and its name in `ClientOp` there.
+2. A line for that level in `cfs.core.levels.TABLE`.
+3. A row here.
+4. The client sends it by `Session.mutate`, as `cfs.fs.client.attributes` does, if `Router.level()`
+   has reached that level: below it the leader has the client come again until its deadline.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from cfs.core.api.meta import (
     Link,
     Lock,
     MakeOrphan,
+    OpResult,
     Release,
     RemoveXattr,
     Rename,
@@ -31,7 +36,7 @@ from cfs.core.api.meta import (
     Unlink,
 )
 from cfs.core.api.quota import Charge
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.meta import (
     attributes,
@@ -84,6 +89,8 @@ class Operation(NamedTuple):
     """About how many bytes it has in a message."""
     is_reading: Callable[[Any], bool] = lambda _op: False
     """Whether who may only read may send it."""
+    is_answer: Callable[[Any, OpResult, int], bool] = lambda _op, _result, _shard: True
+    """Whether a success, from this shard, has what `OpResult` promises for the operation."""
 
 
 def _name(op: Any) -> tuple[Name, ...]:
@@ -119,28 +126,58 @@ def _is_shared(op: Lock) -> bool:
     return op.ino != ROOT_INO or op.kind != LockKind.WRITE
 
 
+def _has_inode(op: Any, result: OpResult, _shard: int) -> bool:
+    return bool(result.attrs and result.attrs[0].ino == op.ino)
+
+
+def _has_both_files(op: CopyRange, result: OpResult, shard: int) -> bool:
+    return len(result.attrs) > 1 and _has_inode(op, result, shard)
+
+
+def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
+    """Tell whether inode and directory came; where several shards took part, neither may."""
+    return len(result.attrs) != 1
+
+
+def _has_orphan(_op: MakeOrphan, result: OpResult, _shard: int) -> bool:
+    return bool(result.attrs)
+
+
+def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
+    return result.ino > 0 and shard_of(Ino(result.ino)) == shard
+
+
+def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
+    """Make the row of an operation that names one inode, and is answered with it."""
+    return Operation(apply, _ino, is_answer=_has_inode, **columns)
+
+
 OPERATIONS: dict[type[Any], Operation] = {
-    Create: Operation(namespace.create, _entry, names=_name, room=estimates.of_new),
+    Create: Operation(
+        namespace.create, _entry, names=_name, room=estimates.of_new, is_answer=_has_entry
+    ),
     Unlink: Operation(namespace.unlink, _entry, names=_name, leads=_name, ends=_name),
     Rmdir: Operation(namespace.rmdir, _entry, names=_name, leads=_name, ends=_name),
     Link: Operation(namespace.link, _entry, names=_name, changes=_ino, room=estimates.of_link),
     Rename: Operation(
         renaming.rename, _moved, names=_both_names, leads=_both_names, ends=_new_name
     ),
-    SetAttr: Operation(attributes.set_attributes, _ino, changes=_ino, room=estimates.of_attributes),
-    SetXattr: Operation(
-        xattrs.set_xattr, _ino, changes=_ino, weight=lambda op: WEIGHT + len(op.value)
-    ),
-    RemoveXattr: Operation(xattrs.remove_xattr, _ino, changes=_ino),
-    Commit: Operation(
-        files.commit, _ino, changes=_ino, room=estimates.of_commit,
+    SetAttr: _on_inode(attributes.set_attributes, changes=_ino, room=estimates.of_attributes),
+    SetXattr: _on_inode(xattrs.set_xattr, changes=_ino, weight=lambda op: WEIGHT + len(op.value)),
+    RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
+    Commit: _on_inode(
+        files.commit, changes=_ino, room=estimates.of_commit,
         weight=lambda op: sum(WEIGHT + len(extent.inline) for extent in op.extents),
     ),
-    CopyRange: Operation(copying.copy, _ino, changes=_ino, room=estimates.of_copy),
-    MakeOrphan: Operation(namespace.make_orphan, _parent, room=estimates.of_new),
-    Charge: Operation(limiting.charge, _ino, claims=_ino, room=estimates.of_charge),
-    Acquire: Operation(leases.acquire, _ino, claims=lambda op: (op.ino, *op.more)),
+    CopyRange: Operation(
+        copying.copy, _ino, changes=_ino, room=estimates.of_copy, is_answer=_has_both_files
+    ),
+    MakeOrphan: Operation(
+        namespace.make_orphan, _parent, room=estimates.of_new, is_answer=_has_orphan
+    ),
+    Charge: _on_inode(limiting.charge, claims=_ino, room=estimates.of_charge),
+    Acquire: _on_inode(leases.acquire, claims=lambda op: (op.ino, *op.more)),
     Release: Operation(leases.release, _nothing, is_reading=lambda _op: True),
     Lock: Operation(file_locks.apply, _ino, is_reading=_is_shared),
-    ReserveInos: Operation(namespace.reserve, _nothing),
+    ReserveInos: Operation(namespace.reserve, _nothing, is_answer=_has_number),
 }  # fmt: skip

@@ -1,4 +1,4 @@
-"""Answers every `root.*` method.
+"""Answers `root.*` methods; `office` joins those of jobs, quotas, trees and the master key.
 
 `root.map` is answered by any meta node from what it has applied; everything else by the leader
 of the root group, others raise NotLeader. What an answer depends on is linearizable: read behind

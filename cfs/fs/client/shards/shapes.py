@@ -11,15 +11,7 @@ from typing import Any
 
 from cfs.core.api import meta
 from cfs.core.errors import CfsError
-from cfs.core.ids import Ino, shard_of
-
-_ON_ONE_INODE = frozenset({
-    meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Commit, meta.Acquire, meta.Charge,
-    meta.CopyRange,
-})  # fmt: skip
-_ATTRS_MIN: dict[type, int] = {meta.CopyRange: 2, meta.MakeOrphan: 1, meta.Create: 2}
-_PERHAPS_ELSEWHERE = frozenset({meta.Create, meta.Link, meta.Unlink, meta.Rmdir, meta.Rename})
-"""Where several shards took part there may be no attributes at all."""
+from cfs.core.meta.operations import OPERATIONS
 
 
 def checked(op: Any, result: meta.OpResult, shard: int) -> meta.OpResult:
@@ -33,12 +25,4 @@ def checked(op: Any, result: meta.OpResult, shard: int) -> meta.OpResult:
 
 def fits(op: Any, result: meta.OpResult, shard: int) -> bool:
     """Tell whether a success has what an answer to this operation has."""
-    kind: type = type(op)
-    attrs = result.attrs
-    if kind in _ON_ONE_INODE:
-        return len(attrs) >= _ATTRS_MIN.get(kind, 1) and bool(attrs[0].ino == op.ino)
-    if kind is meta.ReserveInos:
-        return result.ino > 0 and shard_of(Ino(result.ino)) == shard
-    if not attrs and kind in _PERHAPS_ELSEWHERE:
-        return True
-    return len(attrs) >= _ATTRS_MIN.get(kind, 0)
+    return OPERATIONS[type(op)].is_answer(op, result, shard)

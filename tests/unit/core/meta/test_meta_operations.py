@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_args
 
 import pytest
 
@@ -32,8 +32,7 @@ SAMPLES = [
 
 
 def test_every_operation_has_a_row() -> None:
-    sent = get_args(get_args(get_type_hints(meta.Mutate)["ops"])[0])
-    assert set(OPERATIONS) == set(get_args(ClientOp)) == set(sent) == {type(op) for op in SAMPLES}
+    assert set(OPERATIONS) == set(get_args(ClientOp)) == {type(op) for op in SAMPLES}
 
 
 @pytest.mark.parametrize("op", SAMPLES, ids=lambda op: type(op).__name__)
