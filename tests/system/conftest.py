@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import Cluster, run
+from tests.system.cluster import Cluster, full, run
 
 REASON = None
 if os.geteuid() != 0:
@@ -72,7 +72,7 @@ def cluster(request, tmp_path_factory):
     if _place(request.module.__name__) >= 0:
         shared = request.getfixturevalue("everyones")
         yield shared
-        run("find", shared.mount, "-mindepth", "1", "-delete")
+        run("find", shared.mount, "-mindepth", "1", "-delete", timeout=full(1800, 120))
         return
     groups = getattr(request.module, "GROUPS", 1024)
     options = getattr(request.module, "OPTIONS", ())
