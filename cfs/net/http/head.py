@@ -23,6 +23,8 @@ HEAD_BYTES_MAX = 32 << 10
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _END = re.compile(rb"\n\r?\n")
+_NO_HEAD = re.compile(rb"[\0\v\f]|\r[^\n]")
+"""h11 refuses these, too, but in a time that grows with the square of the blanks before them."""
 _NO_VALUE = re.compile(r"[\0\r\n]")
 
 
@@ -69,6 +71,8 @@ def parse(data: bytearray) -> Head | None:
         raise BadRequest(431, f"the head of a request has at most {HEAD_BYTES_MAX} bytes")
     if not found and (not data or data[:1].isalpha()):
         return None
+    if _NO_HEAD.search(data, 0, size):
+        raise BadRequest(400, "this is no HTTP request: its head has a control character")
     reader = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
     reader.receive_data(bytes(data[:size]))
     try:

@@ -1,0 +1,50 @@
+"""What the tests of decoders share: good input with damage, and a bound on what reading costs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+
+seeded = settings(
+    max_examples=60, deadline=None, derandomize=True, database=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)  # fmt: skip
+DIGITS = "9" * 5000
+"""More than `int` reads."""
+ODD = (
+    b"", b"\0", b"\r\n", b"\n", b" ", b"\xff", "\u20ac".encode(), b"%ff", b"%0d%0a", b"%00", b"-1",
+    b"0", b"9" * 25, DIGITS.encode(), b"/", b"..", b"*", b'"', b"\\", b"[", b"<", b"&", b";", b",",
+)  # fmt: skip
+"""What readers of texts stumble over."""
+
+json_values = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8),
+    lambda v: st.lists(v, max_size=3) | st.dictionaries(st.text(max_size=4), v, max_size=3),
+    max_leaves=4,
+)
+
+
+def spliced(good: bytes, odd: Sequence[bytes] = ODD) -> st.SearchStrategy[bytes]:
+    """Give good bytes with up to three stretches replaced."""
+    put = st.sampled_from(odd) | st.binary(max_size=3)
+    change = st.tuples(st.sampled_from(range(len(good) + 1)), st.sampled_from([0, 1, 4, 999]), put)
+
+    def splice(changes: list[tuple[int, int, bytes]]) -> bytes:
+        data = bytearray(good)
+        for at, length, other in changes:
+            data[at : at + length] = other
+        return bytes(data)
+
+    return st.lists(change, max_size=3).map(splice)
+
+
+@contextmanager
+def quickly(seconds: float = 1.0) -> Iterator[None]:
+    """Fail when the block takes so much processor time, which other processes do not add to."""
+    begun = time.process_time()
+    yield
+    assert time.process_time() - begun < seconds

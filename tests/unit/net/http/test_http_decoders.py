@@ -1,0 +1,70 @@
+"""Whatever a peer sends as a head or a body is read, or refused as a bad request, and soon."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+import trio
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from cfs.net.http import head
+from cfs.net.http.body import StreamBody
+from cfs.net.http.message import BadRequest
+from tests.unit.damage import DIGITS, quickly, seeded, spliced
+
+BEGIN = b"PUT /a?b HTTP/1.1\r\nhost: h\r\n"
+CHUNKED = BEGIN + b"transfer-encoding: chunked\r\n\r\n"
+CHUNKS = b"3;x=y\r\none\r\n4\r\n\ntwo\r\n0\r\nafter: all\r\n\r\n"
+
+
+class Sent:
+    """A stream whose peer has sent all, in pieces of one size."""
+
+    def __init__(self, data: bytes, step: int) -> None:
+        self._rest, self._step = memoryview(data), step
+
+    async def receive_into(self, buffer: memoryview) -> int:
+        count = min(len(buffer), len(self._rest), self._step)
+        buffer[:count], self._rest = self._rest[:count], self._rest[count:]
+        return count
+
+
+@seeded
+@given(
+    spliced(BEGIN + b"content-length: 3\r\nexpect: 100-continue\r\n\r\n")
+    | spliced(b"GET http://h:80/a?b HTTP/1.0\r\nx: a\r\n b\r\n\r\n")
+    | st.binary()
+)
+@example(BEGIN + f"content-length: {DIGITS}\r\n\r\n".encode())
+@example(b"GET http://[/ HTTP/1.0\r\n\r\n")
+def test_heads(data: bytes) -> None:
+    with suppress(BadRequest):
+        head.parse(bytearray(data))
+
+
+@pytest.mark.parametrize("end", [b"\0", b"\v", b"\f", b"\r", b"\rx", b"x", b""])
+@pytest.mark.parametrize("run", [b" ", b"\t", b"a ", b"\r\n ", b"\r\nx:"])
+def test_long_heads_take_no_time(run: bytes, end: bytes) -> None:
+    data = BEGIN + b"x:" + run * (30_000 // len(run)) + end + b"\r\n\r\n"
+    with quickly(), suppress(BadRequest):
+        head.parse(bytearray(data))
+
+
+@seeded
+@given(spliced(CHUNKS), st.sampled_from([1, 7, 9999]))
+@example(CHUNKS, 1)
+@example(b"f" * 15 + b"\r\nshort", 7)
+@example(b"1" + b" " * 100_000, 9999)
+@example(b"0\r\n" + b"a: b\r\n" * 1000, 9999)
+def test_bodies_in_chunks(data: bytes, step: int) -> None:
+    async def read() -> bytes | None:
+        body = StreamBody(head.parse(bytearray(CHUNKED)), Sent(data, step), bytearray())
+        with suppress(BadRequest):
+            return await body.line(100) + await body.read(1000)
+        return None
+
+    with quickly():
+        found = trio.run(read)
+    assert found == b"one\ntwo" if data == CHUNKS else len(found or b"") < len(data) + 1
