@@ -29,9 +29,7 @@ from cfs.fs.gate.s3.tree import UMASK, Bucket, Visitor
 
 _ASKED = re.compile(r"[A-Za-z0-9._-]{1,255}")
 """What clients let people ask for."""
-_NEW = re.compile(
-    r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9]|[.-](?![.-])|-){1,61}[a-z0-9]"
-)
+_NEW = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9-]|\.(?![.-])){1,61}[a-z0-9]")
 """What S3 lets a new bucket be called."""
 ANYBODY = Visitor(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
 

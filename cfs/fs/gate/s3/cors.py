@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 
 from cfs.fs.gate.s3.settings import CorsRule
+from cfs.fs.gate.s3.wildcards import fits
 
 
 def granted(
@@ -15,8 +15,9 @@ def granted(
     wanted = [header.strip().lower() for header in headers if header.strip()]
     for rule in rules:
         from_here = next((o for o in rule.origins if _fits(o, origin)), None)
-        allowed = all(any(_fits(p.lower(), h) for p in rule.headers) for h in wanted)
-        if from_here is None or method not in rule.methods or not allowed:
+        if from_here is None or method not in rule.methods:
+            continue
+        if not all(any(_fits(p.lower(), h) for p in rule.headers) for h in set(wanted)):
             continue
         found = {
             "access-control-allow-origin": "*" if from_here == "*" else origin,
@@ -36,4 +37,4 @@ def granted(
 
 
 def _fits(pattern: str, text: str) -> bool:
-    return re.fullmatch(re.escape(pattern).replace(r"\*", ".*"), text) is not None
+    return fits(pattern, text, marks=False)

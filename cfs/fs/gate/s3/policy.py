@@ -8,7 +8,6 @@ What is not known here is refused when the policy is put, so nothing is ever ign
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -16,8 +15,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cfs.core.api.s3 import Key
+from cfs.core.formats import UNREADABLE
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.policy_conditions import Condition, Values, pattern, read_conditions
+from cfs.fs.gate.s3.policy_conditions import Condition, Values, read_conditions
+from cfs.fs.gate.s3.wildcards import fits
 
 ARN = "arn:aws:s3:::"
 _KNOWN = {
@@ -30,9 +31,10 @@ class Statement(NamedTuple):
 
     allows: bool
     principals: tuple[str, ...]
-    actions: re.Pattern[str]
+    actions: tuple[str, ...]
+    """In small letters."""
     not_actions: bool
-    resources: re.Pattern[str]
+    resources: tuple[str, ...]
     not_resources: bool
     conditions: tuple[Condition, ...]
 
@@ -40,8 +42,8 @@ class Statement(NamedTuple):
         """Tell whether it speaks of a request."""
         return (
             any(one in self.principals for one in who)
-            and (self.actions.fullmatch(action) is None) == self.not_actions
-            and (self.resources.fullmatch(resource) is None) == self.not_resources
+            and any(fits(one, action.lower()) for one in self.actions) != self.not_actions
+            and any(fits(one, resource) for one in self.resources) != self.not_resources
             and all(condition.holds(values) for condition in self.conditions)
         )
 
@@ -52,7 +54,7 @@ def parse_policy(text: str, bucket: str) -> tuple[Statement, ...]:
     try:
         document = msgspec.json.decode(text.encode())
         statements = document["Statement"]
-    except (msgspec.DecodeError, KeyError, TypeError, UnicodeError):
+    except (*UNREADABLE, KeyError, TypeError, UnicodeError):
         raise S3Error("MalformedPolicy", "a policy is JSON with a list named Statement") from None
     if isinstance(statements, dict):
         statements = [statements]
@@ -67,19 +69,19 @@ def _statement(said: Any, bucket: str) -> Statement:
     unknown = sorted(set(said) - _KNOWN)
     if unknown:
         raise S3Error("MalformedPolicy", f"statements with {unknown[0]} are not carried out here")
-    if said.get("Effect") not in {"Allow", "Deny"}:
+    if said.get("Effect") not in ("Allow", "Deny"):  # no set: a list has no hash
         raise S3Error("MalformedPolicy", "Effect is Allow or Deny")
     resources = _texts(said, "Resource", "NotResource")
     for resource in resources:
         name = resource.removeprefix(ARN).partition("/")[0]
-        if not resource.startswith(ARN) or not pattern([name]).fullmatch(bucket):
+        if not resource.startswith(ARN) or not fits(name, bucket):
             raise S3Error("MalformedPolicy", f"{resource} is not in bucket {bucket}")
     return Statement(
         allows=said["Effect"] == "Allow",
         principals=_principals(said.get("Principal")),
-        actions=pattern(_texts(said, "Action", "NotAction"), re.IGNORECASE),
+        actions=tuple(text.lower() for text in _texts(said, "Action", "NotAction")),
         not_actions="NotAction" in said,
-        resources=pattern(resources),
+        resources=tuple(resources),
         not_resources="NotResource" in said,
         conditions=read_conditions(said.get("Condition", {})),
     )
@@ -88,6 +90,8 @@ def _statement(said: Any, bucket: str) -> Statement:
 def _texts(said: dict[str, Any], *names: str) -> list[str]:
     found = [said[name] for name in names if name in said]
     texts = [found[0]] if found and isinstance(found[0], str) else found[0] if found else []
+    if not isinstance(texts, Iterable):
+        texts = []
     if len(found) != 1 or not texts or not all(isinstance(text, str) for text in texts):
         raise S3Error("MalformedPolicy", f"a statement has one {' or '.join(names)}, with texts")
     return list(texts)

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 from cfs.fs.gate.s3.ask import Ask
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.wildcards import fits
 
 Values = Callable[[str], str | None]
 """Gives what a request has by a name; None: nothing."""
@@ -52,16 +53,6 @@ def value_of(ask: Ask, name: str) -> str | None:
     return found
 
 
-def pattern(texts: list[str], flags: int = 0) -> re.Pattern[str]:
-    """Match texts in which `*` stands for any characters and `?` for one."""
-    parts = (re.escape(t).replace(r"\*", ".*").replace(r"\?", ".") for t in texts)
-    return re.compile("|".join(parts), flags | re.DOTALL)
-
-
-def _is_like(has: str, said: str) -> bool:
-    return pattern([said]).fullmatch(has) is not None
-
-
 def _is_in(has: str, said: str) -> bool:
     try:
         return ip_address(has) in ip_network(said, strict=False)
@@ -82,7 +73,7 @@ def _by_number(compare: Callable[[float, float], bool]) -> Holds:
 _OPERATORS: dict[str, Holds] = {
     "stringequals": lambda has, said: has == said,
     "stringequalsignorecase": lambda has, said: has.lower() == said.lower(),
-    "stringlike": _is_like,
+    "stringlike": lambda has, said: fits(said, has),
     "bool": lambda has, said: has == said.lower(),
     "ipaddress": _is_in,
     "numericequals": _by_number(lambda has, said: has == said),

@@ -17,7 +17,7 @@ from cfs.fs.gate.s3.tree import Found, Visitor
 from cfs.net.http.message import Buffer, Pieces
 
 PIECE_BYTES = 1 << 20
-_RANGE = re.compile(r"bytes\s*=\s*([0-9]{0,30})\s*-\s*([0-9]{0,30})")
+_RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})\s*)?-\s*([0-9]{0,30})")
 _EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
