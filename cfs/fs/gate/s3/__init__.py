@@ -13,6 +13,8 @@ policy      what bucket policies say; `policy_conditions`
 lifecycle   rules for what goes by itself; `expiry` keeps them
 errors      S3's codes, and what of ours is which
 documents   XML
+scalars     numbers and dates in what clients send
+wildcards   patterns with `*` and `?`
 
 bucket_operations, object_operations, removal_operations    what can be asked for
 access_lists    those that change nothing are taken

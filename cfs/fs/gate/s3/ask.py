@@ -9,6 +9,7 @@ from urllib.parse import unquote_to_bytes
 from cfs.core.api.s3 import Access, Key
 from cfs.fs.gate.s3.documents import Content, document
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.signed import Signed
 from cfs.net.http.message import Request, Response
 
@@ -49,12 +50,13 @@ class Ask:
         text = self.query.get(name) or self.headers.get(name, "")
         if not text:
             return default
-        if not (text.isascii() and text.isdecimal()) or len(text) > 10:
+        number = read_decimal(text)
+        if number is None or len(text) > 10:
             raise S3Error(
                 "InvalidArgument", f"{name} is a number from 0 on, not {text}",
                 ArgumentName=name, ArgumentValue=text,
             )  # fmt: skip
-        return min(int(text), most)
+        return min(number, most)
 
 
 def key_of(text: str) -> bytes:

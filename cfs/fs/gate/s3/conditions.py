@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from email.utils import formatdate, parsedate_to_datetime
+from email.utils import formatdate
 
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_http_date
+
+FIRST_S, LAST_S = -62_135_596_800, 253_402_300_799
+"""The years 1 to 9999: what a date can say."""
 
 
 def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str = "") -> None:
@@ -79,11 +83,8 @@ def _names(header: str, etag: str) -> bool:
 
 def _seconds(date: str) -> float | None:
     """Read a date; None: it is none, and the condition does not count."""
-    try:
-        moment = parsedate_to_datetime(date)
-    except (ValueError, TypeError):
-        return None
-    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+    moment = read_http_date(date)
+    return None if moment is None else moment.timestamp()
 
 
 def _failed(condition: str) -> S3Error:
@@ -98,4 +99,5 @@ def http_date(mtime_ns: int) -> str:
 
 def xml_date(mtime_ns: int) -> str:
     """Give a time as S3's documents have it: in whole seconds, as the header `last-modified`."""
-    return f"{datetime.fromtimestamp(mtime_ns // 1_000_000_000, UTC):%Y-%m-%dT%H:%M:%S}.000Z"
+    seconds = min(max(mtime_ns // 1_000_000_000, FIRST_S), LAST_S)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.000Z"

@@ -2,8 +2,9 @@
 
     element("ListBucketResult", [("Name", "photos"), ("Contents", [("Key", "a")])])
 
-A document that is read may have no declarations of its own (`<!`): what these can do is no use to
-anybody here, and some of it is harmful.
+A document that is read may have no declarations of its own (`<!DOCTYPE`): what these can do is no
+use to anybody here, and some of it is harmful. Namespaces are not resolved: a parser that does so
+copies a namespace's name, however long, for every element in it.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from xml.etree import ElementTree as ET
+from xml.parsers import expat
 from xml.sax.saxutils import escape
 
 from cfs.fs.gate.s3.errors import S3Error
@@ -54,7 +56,7 @@ class Tree:
 
     def __init__(self, element: ET.Element) -> None:
         self._element = element
-        self.name = element.tag.rpartition("}")[2]
+        self.name = element.tag.rpartition(":")[2]
 
     @property
     def text(self) -> str:
@@ -77,12 +79,21 @@ class Tree:
 
 def parse(data: bytes, name: str) -> Tree:
     """Read a document whose outermost element has a name. Raises MalformedXML."""
-    if b"<!" in data.replace(b"<!--", b""):
-        raise S3Error("MalformedXML", "the document has declarations, which are not taken")
+    builder, parser = ET.TreeBuilder(), expat.ParserCreate()
+    parser.buffer_text = True
+    parser.StartDoctypeDeclHandler = _refuse_declarations
+    parser.StartElementHandler = builder.start
+    parser.EndElementHandler = builder.end
+    parser.CharacterDataHandler = builder.data
     try:
-        tree = Tree(ET.fromstring(data))  # noqa: S314 - see the module
-    except (ET.ParseError, ValueError, LookupError) as error:
+        parser.Parse(data, True)
+    except (expat.ExpatError, ValueError, LookupError) as error:
         raise S3Error("MalformedXML", f"the document cannot be read: {error}") from None
+    tree = Tree(builder.close())
     if tree.name != name:
         raise S3Error("MalformedXML", f"<{name}> is wanted, not <{tree.name}>")
     return tree
+
+
+def _refuse_declarations(*_said: object) -> None:
+    raise S3Error("MalformedXML", "the document has declarations, which are not taken")

@@ -77,6 +77,7 @@ _BY_ERRNO = {
     errno.EPERM: "AccessDenied",
     errno.EROFS: "AccessDenied",
     errno.ENAMETOOLONG: "KeyTooLongError",
+    errno.E2BIG: "MetadataTooLarge",
     errno.EFBIG: "EntityTooLarge",
     errno.EDQUOT: "QuotaExceeded",
 }

@@ -12,7 +12,7 @@ import structlog
 import trio
 
 from cfs.core.api.meta import Attr
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Corrupt
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3.access import AccessTable
 from cfs.fs.gate.s3.buckets import Buckets
@@ -61,7 +61,11 @@ class Expiry:
         now_ms = self._clock.time_ns() // 1_000_000
         for listed in await self._buckets.all(self._access.table):
             bucket = Bucket(listed.name, listed.ino, ROOT)
-            settings = await self._buckets.settings(bucket.name, self._access.table)
+            try:
+                settings = await self._buckets.settings(bucket.name, self._access.table)
+            except Corrupt as error:
+                _LOG.warning("s3_expiry_failed", bucket=bucket.name, error=str(error))
+                continue
             rules = [rule for rule in settings.expiry if rule.enabled]
             if rules and now_ms - settings.swept_ms >= SWEEP_MS:
                 await write_setting(self._files, bucket, "swept_ms", now_ms)

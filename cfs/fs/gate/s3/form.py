@@ -13,6 +13,8 @@ from cfs.net.http.message import Body, Request
 
 FIELDS_BYTES_MAX = 20 << 10
 """Of all fields but the file."""
+HEADS_BYTES_MAX = 64 << 10
+"""Of the heads of all parts, which hold the names: thrice what S3 takes before a file in all."""
 LINE_BYTES_MAX = 4096
 READ_BYTES = 256 << 10
 REST_BYTES_MAX = 64 << 10
@@ -97,8 +99,9 @@ async def read_form(request: Request) -> Form:
     delimiter = b"--" + (found[1] or found[2]).encode("latin-1")
     fields: dict[str, str] = {}
     size = len(await _value(request.body, delimiter, FIELDS_BYTES_MAX))  # what no part has
+    heads_left = HEADS_BYTES_MAX
     while True:
-        name, file_name = await _part(request.body)
+        name, file_name, heads_left = await _part(request.body, heads_left)
         if name == "file":
             return Form(fields, FormFile(request.body, delimiter), file_name)
         value = await _value(request.body, delimiter, FIELDS_BYTES_MAX - size)
@@ -106,17 +109,23 @@ async def read_form(request: Request) -> Form:
         fields[name] = value.decode("utf-8", "surrogateescape")
 
 
-async def _part(body: Body) -> tuple[str, str]:
-    """Read the head of a part; give its name and that of its file."""
+async def _part(body: Body, left: int) -> tuple[str, str, int]:
+    """Read the head of a part; give its name, that of its file, and how many bytes are `left`."""
     names: dict[str, str] = {}
-    while line := (await body.line(LINE_BYTES_MAX)).strip():
+    while line := (whole := await body.line(LINE_BYTES_MAX)).strip():
+        left -= len(whole)
+        if left < 0:
+            raise S3Error(
+                "MaxPostPreDataLengthExceeded",
+                f"the heads of a form's parts have {HEADS_BYTES_MAX} bytes together",
+            )
         if line.lower().startswith(b"content-disposition:"):
             for kind, quoted, plain in _NAMES.findall(line):
                 text = quoted.replace(b'\\"', b'"').replace(b"%22", b'"') or plain
                 names[kind.decode().lower()] = text.decode("utf-8", "surrogateescape")
     if "name" not in names:
         raise S3Error("MalformedPOSTRequest", "the form has no field named file")
-    return names["name"].lower(), re.split(r"[/\\]", names.get("filename", ""))[-1]
+    return names["name"].lower(), re.split(r"[/\\]", names.get("filename", ""))[-1], left
 
 
 async def _value(body: Body, delimiter: bytes, most: int) -> bytes:

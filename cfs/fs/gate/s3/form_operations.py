@@ -45,6 +45,7 @@ class FormOperations:
         if not key:
             raise S3Error("InvalidArgument", "the form names no key")
         headers = {**fields, "x-amz-acl": fields.get("acl", "private")}
+        headers.pop("x-amz-decoded-content-length", None)  # a form's file is never in chunks
         request = replace(ask.request, body=form.file, headers=headers)
         ask = replace(ask, request=request, key=key, signed=signed)
         notes = noted(headers)
@@ -61,7 +62,7 @@ def _answer(ask: Ask, etag: str, more: dict[str, str]) -> Response:
     fields, path = ask.headers, f"/{ask.bucket}/{quote(ask.key)}"
     headers = {"etag": f'"{etag}"', "location": path, **more}
     target = fields.get("success_action_redirect") or fields.get("redirect", "")
-    if urlsplit(target).scheme in {"http", "https"}:
+    if _is_address(target):
         told = urlencode({"bucket": ask.bucket, "key": ask.key, "etag": f'"{etag}"'})
         sign = "&" if urlsplit(target).query else "?"
         location = "".join(f"{target}{sign}{told}".splitlines())
@@ -77,3 +78,11 @@ def _answer(ask: Ask, etag: str, more: dict[str, str]) -> Response:
         answer.headers = {**answer.headers, **headers}
         return answer
     return Response(status=200 if status == "200" else 204, headers=headers)
+
+
+def _is_address(target: str) -> bool:
+    """Tell whether a browser can be sent there; S3 passes over any other wish."""
+    try:
+        return urlsplit(target).scheme in {"http", "https"}
+    except ValueError:
+        return False

@@ -36,10 +36,13 @@ def verify_form(form: Form, bucket: str, key_of: KeyOf, now_s: float) -> Signed 
     if "policy" not in fields:
         return None
     signed = _signed(fields, key_of)
-    policy = _read(fields["policy"])
-    if now_s > _end_s(policy):
-        raise S3Error("AccessDenied", "Invalid according to Policy: Policy expired.")
-    _hold(policy, form, {**fields, "bucket": bucket})
+    try:
+        policy = _read(fields["policy"])
+        if now_s > _end_s(policy):
+            raise S3Error("AccessDenied", "Invalid according to Policy: Policy expired.")
+        _hold(policy, form, {**fields, "bucket": bucket})
+    except RecursionError:  # in reading it, or in quoting a part of it
+        raise _malformed("it is nested too deeply") from None
     return signed
 
 

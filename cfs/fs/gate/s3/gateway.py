@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
@@ -36,6 +37,9 @@ from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.http.message import Request, Response
 from cfs.net.ports import Entropy, Threads, WallClock
+
+_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+"""What can be the name of a header."""
 
 _LOG = structlog.get_logger()
 
@@ -86,7 +90,7 @@ class Gateway:
             with suppress(CfsError):
                 bucket, _ = taken_apart(self._hosts.path(request))
                 more |= await self._shared(request, bucket, request.method)
-        response.headers = {**response.headers, **more}
+        response.headers = _in_lines({**response.headers, **more})
         return response
 
     async def _carried_out(self, request: Request) -> Response:
@@ -149,6 +153,15 @@ class Gateway:
 def refuse(status: int, reason: str, request_id: str) -> Response:
     """Word what the HTTP service refuses by itself."""
     return _refusal(by_http_status(status, reason), "", request_id)
+
+
+def _in_lines(headers: Mapping[str, str]) -> dict[str, str]:
+    """Give what headers can say: queries, forms, rules and programs on a mount can say anything."""
+    return {
+        name: value if value.isprintable() else " ".join(value.replace("\0", " ").splitlines())
+        for name, value in headers.items()
+        if _TOKEN.fullmatch(name)
+    }
 
 
 def _refusal(error: S3Error, path: str, request_id: str) -> Response:

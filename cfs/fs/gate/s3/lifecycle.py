@@ -12,9 +12,10 @@ from typing import Any
 
 import msgspec
 
-from cfs.fs.gate.s3.conditions import xml_date
+from cfs.fs.gate.s3.conditions import FIRST_S, LAST_S, xml_date
 from cfs.fs.gate.s3.documents import Content, Tree
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule
 
 RULES_MAX = 1000
@@ -99,9 +100,10 @@ def _number(tree: Tree, name: str, least: int = 0) -> int:
     text = tree.get(name, "").strip()
     if not text:
         return 0
-    if not (text.isascii() and text.isdecimal()) or int(text) < least:
+    number = read_decimal(text)
+    if number is None or number < least:
         raise S3Error("InvalidArgument", f"{name} is a number from {least} on, not {text}")
-    return int(text)
+    return number
 
 
 def _date_ms(text: str) -> int:
@@ -113,8 +115,8 @@ def _date_ms(text: str) -> int:
         raise S3Error("MalformedXML", f"{text} is no date") from None
     moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
     at_ms = int(moment.timestamp() * 1000)
-    if at_ms % DAY_MS:
-        raise S3Error("InvalidArgument", "Date is midnight in UTC")
+    if at_ms % DAY_MS or not FIRST_S <= at_ms // 1000 <= LAST_S:
+        raise S3Error("InvalidArgument", "Date is midnight in UTC, in the years 1 to 9999")
     return at_ms
 
 

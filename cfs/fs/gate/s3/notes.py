@@ -13,6 +13,7 @@ import msgspec
 
 from cfs.core.api.meta import Attr
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.entries import NAME_BYTES_MAX
 from cfs.fs.client.files import Files
 
 _FORMAT = Format("what S3 notes of an object", "what is not known is passed over", levels=())
@@ -77,8 +78,22 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
         notes = _DECODER.decode(value) if value else Notes()
     except UNREADABLE:  # a program set it
         notes = Notes()
-    if notes.etag and notes.version == attr.data_version:
+    if notes.id and not is_word(notes.id):
+        notes.id = ""
+    if notes.etag and notes.version == attr.data_version and _is_possible(notes, attr):
         return notes
     notes.etag = f"{attr.ino:032x}-{attr.data_version}"
     notes.checksum, notes.parts, notes.composite = {}, [], False
     return notes
+
+
+def is_word(text: str) -> bool:
+    """Tell whether a text can be an id or an algorithm: those name files and XML elements."""
+    return len(text) <= NAME_BYTES_MAX and text.isascii() and text.isalnum()
+
+
+def _is_possible(notes: Notes, attr: Attr) -> bool:
+    """Tell whether a gateway could have noted these parts and checksums of a file."""
+    if notes.parts and (min(notes.parts) < 0 or sum(notes.parts) != attr.size):
+        return False
+    return all(map(is_word, notes.checksum))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mimetypes
 import os
-import re
 from collections.abc import Mapping
 from urllib.parse import parse_qsl, unquote_to_bytes
 
@@ -34,8 +33,6 @@ META_BYTES_MAX = 8 << 10
 KEPT = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
 """Headers that readers get as writers sent them."""
 UNKNOWN_TYPE = "binary/octet-stream"
-_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-"""What can be the name of a header."""
 _REFUSED = {
     "x-amz-server-side-encryption-customer-algorithm": "encryption by a customer's key",
     "x-amz-object-lock-mode": "object lock",
@@ -296,7 +293,12 @@ def noted(headers: Mapping[str, str]) -> Notes:
             del kept["content-encoding"]
     tags = dict(parse_qsl(headers.get("x-amz-tagging", ""), keep_blank_values=True))
     check_tags(tags)
-    return Notes(type=headers.get("content-type", ""), headers=kept, meta=meta, tags=tags)
+    notes = Notes(type=headers.get("content-type", ""), headers=kept, meta=meta, tags=tags)
+    try:
+        notes.encoded()
+    except UnicodeEncodeError:
+        raise S3Error("InvalidArgument", "metadata in a query or a form are UTF-8") from None
+    return notes
 
 
 def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
@@ -307,7 +309,7 @@ def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
         "last-modified": http_date(found.attr.mtime_ns),
         "accept-ranges": "bytes",
         "content-type": notes.type or guessed or UNKNOWN_TYPE,
-        **notes.headers,
+        **{name: value for name, value in notes.headers.items() if name in KEPT},
         **{META + name: value for name, value in notes.meta.items()},
     }
     headers |= version_header(notes)
@@ -318,12 +320,7 @@ def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
             header = name.removeprefix("response-")
             if header == "content-type" or header in KEPT:
                 headers[header] = value
-    return {name: _in_a_line(value) for name, value in headers.items() if _TOKEN.fullmatch(name)}
-
-
-def _in_a_line(value: str) -> str:
-    """Give what a header can say: forms, and programs on a mount, can note anything."""
-    return value if value.isprintable() else " ".join(value.replace("\0", " ").splitlines())
+    return headers
 
 
 def version_header(notes: Notes) -> dict[str, str]:

@@ -12,6 +12,7 @@ import hashlib
 import hmac
 
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.signed import KeyOf, Query, Signed, known
 from cfs.net.http.message import Request
 
@@ -32,9 +33,10 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
     access, said, expires = (
         values.get(name, "") for name in ("AWSAccessKeyId", "Signature", "Expires")
     )
-    if not said or not (expires.isascii() and expires.isdecimal()):
+    end_s = read_decimal(expires)
+    if not said or end_s is None:
         raise S3Error("AccessDenied", "a presigned address has a Signature and says when it ends")
-    if now_s > int(expires):
+    if now_s > end_s:
         raise S3Error("AccessDenied", "Request has expired")
     key = known(key_of, access)
     headers = request.headers

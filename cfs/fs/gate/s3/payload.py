@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from cfs.fs.gate.s3 import digests
 from cfs.fs.gate.s3.digests import Digest
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.signature import UNSIGNED
 from cfs.fs.gate.s3.signed import Signed
 from cfs.net.http.message import Request
@@ -84,9 +85,10 @@ class Payload:
     def _length_of(self, decoded: str | None) -> int | None:
         if not self._wrapped:
             return self._body.length
-        if decoded is None or not decoded.isdecimal():
+        length = read_decimal(decoded or "")
+        if length is None:
             raise S3Error("MissingContentLength", "x-amz-decoded-content-length is missing")
-        return int(decoded)
+        return length
 
     def _want_sha256(self, said: str) -> None:
         if not re.fullmatch("[0-9a-f]{64}", said):
@@ -146,6 +148,7 @@ class Payload:
         view, size = memoryview(data), 0
         while count := await self.receive_into(view[size:]):
             size += count
+            carry_out(self.take_due())  # or each of a million short chunks leaves something due
             if size > most:
                 raise S3Error("EntityTooLarge", f"this body has {most} bytes at most")
         self.finish()

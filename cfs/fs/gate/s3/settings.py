@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from cfs.core.errors import Corrupt
+from cfs.core.formats import UNREADABLE
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.tree import Bucket
@@ -80,15 +82,30 @@ _DECODERS = {
 
 
 async def read_settings(files: Files, ino: int) -> Settings:
-    """Give the settings of a bucket's directory."""
+    """Give the settings of a bucket's directory.
+
+    Raises Corrupt for one that cannot be read: passed over, a policy would deny nothing.
+    """
     there = await files.listxattr(ino)
     settings = Settings()
     for name, decoder in _DECODERS.items():
         if PREFIX + name.encode() in there:
             value = await files.find_xattr(ino, PREFIX + name.encode())
-            if value is not None:
-                setattr(settings, name, decoder.decode(value))
+            try:
+                if value is not None:
+                    setattr(settings, name, decoder.decode(value))
+            except UNREADABLE as error:
+                raise Corrupt(
+                    f"the attribute {PREFIX.decode()}{name} of the bucket's directory cannot be "
+                    f"read ({error}): as root on a mount, remove it with setfattr -x"
+                ) from None
     return settings
+
+
+def check_size(encoded: bytes) -> None:
+    """Refuse a setting that no attribute holds. Raises EntityTooLarge."""
+    if len(encoded) > XATTR_BYTES_MAX:
+        raise S3Error("EntityTooLarge", "a setting of a bucket has 64 KiB at most")
 
 
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
@@ -98,8 +115,7 @@ async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> 
     if visitor.caller is not None and visitor.uid != attr.uid:
         raise S3Error("AccessDenied", f"bucket {bucket.name} is another user's")
     encoded = msgspec.json.encode(value)
-    if len(encoded) > XATTR_BYTES_MAX:
-        raise S3Error("EntityTooLarge", "a setting of a bucket has 64 KiB at most")
+    check_size(encoded)
     if value != getattr(_NOTHING, name):
         await files.setxattr(bucket.ino, PREFIX + name.encode(), encoded)
     elif await files.find_xattr(bucket.ino, PREFIX + name.encode()) is not None:

@@ -13,9 +13,11 @@ from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.lifecycle import read_rules, rule_elements
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.policy import is_public, parse_policy
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.settings import (
     CorsRule,
     Settings,
+    check_size,
     read_settings,
     write_setting,
 )
@@ -96,7 +98,9 @@ class SettingsOperations:
 
     async def put_policy(self, ask: Ask) -> Response:
         """`PutBucketPolicy`."""
-        text = (await self._body(ask)).decode("utf-8", "replace")
+        body = await self._body(ask)
+        check_size(body)  # first: a policy that was read stays in memory, whoever sent it
+        text = body.decode("utf-8", "replace")
         parse_policy(text, ask.bucket)
         answer = await self._change(ask, policy=text)
         answer.status = 204
@@ -150,14 +154,13 @@ def _cors_rule(tree: Tree) -> CorsRule:
     def texts(name: str) -> tuple[str, ...]:
         return tuple(one.text.strip() for one in tree.all(name))
 
-    age = tree.get("MaxAgeSeconds", "").strip()
     rule = CorsRule(
         id=tree.get("ID", ""),
         origins=texts("AllowedOrigin"),
         methods=texts("AllowedMethod"),
         headers=texts("AllowedHeader"),
         exposed=texts("ExposeHeader"),
-        max_age_s=int(age) if age.isdecimal() else None,
+        max_age_s=read_decimal(tree.get("MaxAgeSeconds", "").strip()),
     )
     if not rule.origins or not rule.methods:
         raise S3Error("MalformedXML", "a rule has an AllowedOrigin and an AllowedMethod")

@@ -14,12 +14,12 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from urllib.parse import quote, unquote_to_bytes
 
 from cfs.fs.gate.s3 import old_address
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.scalars import read_decimal, read_http_date
 from cfs.fs.gate.s3.signed import ALGORITHM, KeyOf, Query, Signed, known
 from cfs.net.http.message import Request
 
@@ -89,9 +89,12 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
             f"the credential is ACCESS/DATE/REGION/s3/aws4_request, not {claim.credential}",
         )
     names = claim.signed_headers.split(";")
-    if "host" not in names:
+    signed = set(names)
+    if len(signed) < len(names):  # each would put its value into what is signed once more
+        raise S3Error("SignatureDoesNotMatch", "SignedHeaders names each header once")
+    if "host" not in signed:
         raise S3Error("SignatureDoesNotMatch", "the header host is to be signed")
-    unsigned = [n for n in request.headers if n.startswith("x-amz-") and n not in names]
+    unsigned = [n for n in request.headers if n.startswith("x-amz-") and n not in signed]
     if unsigned:
         raise S3Error("AccessDenied", f"the header {unsigned[0]} is not signed")
     key = known(key_of, access)
@@ -109,7 +112,7 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
     digest = hashlib.sha256(canonical.encode("latin-1")).hexdigest()
     text = f"{ALGORITHM}\n{claim.stamp}\n{scope}\n{digest}"
     own = signing_key(key.secret, *parts[:2])
-    right = hmac.new(own, text.encode(), hashlib.sha256).hexdigest()
+    right = hmac.new(own, text.encode("utf-8", "surrogateescape"), hashlib.sha256).hexdigest()
     if not hmac.compare_digest(right.encode(), claim.signature.encode()):
         raise S3Error(
             "SignatureDoesNotMatch",
@@ -151,13 +154,17 @@ def _from_query(values: Mapping[str, str], headers: Mapping[str, str]) -> _Claim
         if f"X-Amz-{name}" not in values:
             message = f"the query lacks X-Amz-{name}"
             raise S3Error("AuthorizationQueryParametersError", message)
-    return _Claim(
+    claim = _Claim(
         credential=values["X-Amz-Credential"],
         signed_headers=values["X-Amz-SignedHeaders"],
         signature=values["X-Amz-Signature"],
         stamp=values["X-Amz-Date"],
         payload=values.get("X-Amz-Content-Sha256", headers.get("x-amz-content-sha256", UNSIGNED)),
     )
+    if not (claim.signed_headers + claim.signature + claim.payload).isascii():
+        message = "X-Amz-SignedHeaders, X-Amz-Signature and X-Amz-Content-Sha256 are ASCII"
+        raise S3Error("AuthorizationQueryParametersError", message)
+    return claim
 
 
 def _check_skew(stamp: str, now_s: float) -> None:
@@ -172,13 +179,14 @@ def _check_skew(stamp: str, now_s: float) -> None:
 
 
 def _check_expiry(stamp: str, expires: str, now_s: float) -> None:
-    if not expires.isdecimal() or not 0 < int(expires) <= EXPIRES_S_MAX:
+    valid_s = read_decimal(expires)
+    if valid_s is None or not 0 < valid_s <= EXPIRES_S_MAX:
         message = f"X-Amz-Expires is 1 to {EXPIRES_S_MAX} seconds"
         raise S3Error("AuthorizationQueryParametersError", message)
     begun = _seconds(stamp)
     if now_s < begun - SKEW_S:
         raise S3Error("AccessDenied", "the address is not valid yet")
-    if now_s > begun + int(expires):
+    if now_s > begun + valid_s:
         raise S3Error("AccessDenied", "Request has expired")
 
 
@@ -193,10 +201,8 @@ def _seconds(stamp: str) -> float:
 
 def _stamp_of(date: str) -> str:
     """Give the header `date` as a stamp, or as it is."""
-    try:
-        return f"{parsedate_to_datetime(date):%Y%m%dT%H%M%SZ}"
-    except (ValueError, TypeError):
-        return date
+    moment = read_http_date(date)
+    return date if moment is None else f"{moment:%Y%m%dT%H%M%SZ}"
 
 
 def _encoded(text: str) -> str:
@@ -208,7 +214,7 @@ def signing_key(secret: str, date: str, region: str) -> bytes:
     """Give what requests of a day are signed with."""
     key = b"AWS4" + secret.encode()
     for part in (date, region, "s3", "aws4_request"):
-        key = hmac.new(key, part.encode(), hashlib.sha256).digest()
+        key = hmac.new(key, part.encode("utf-8", "surrogateescape"), hashlib.sha256).digest()
     return key
 
 

@@ -31,7 +31,8 @@ class Signed:
     def sign(self, kind: str, *lines: str) -> str:
         """Sign a later part of the request: `kind`, stamp and scope come first."""
         text = "\n".join((f"{ALGORITHM}-{kind}", self.stamp, self.scope, *lines))
-        return hmac.new(self.signing_key, text.encode(), hashlib.sha256).hexdigest()
+        data = text.encode("utf-8", "surrogateescape")
+        return hmac.new(self.signing_key, data, hashlib.sha256).hexdigest()
 
 
 def known(key_of: KeyOf, access: str) -> Key:

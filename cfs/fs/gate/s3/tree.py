@@ -260,7 +260,9 @@ class Tree:
 
 
 def _parts(key: bytes) -> list[bytes]:
-    """Take a key apart at its slashes. Raises KeyTooLongError."""
+    """Take a key apart at its slashes. Raises KeyTooLongError, InvalidArgument."""
+    if not key:
+        raise S3Error("InvalidArgument", "the request names no key")
     if len(key) > keys.KEY_BYTES_MAX:
         raise S3Error("KeyTooLongError", f"a key has at most {keys.KEY_BYTES_MAX} bytes")
     return key.split(b"/")

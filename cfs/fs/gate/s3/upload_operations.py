@@ -25,6 +25,7 @@ from cfs.fs.gate.s3.object_operations import (
 )
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, exact_range
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.tree import Bucket
 from cfs.fs.gate.s3.uploads import PARTS_MAX, Upload, Uploads, Wanted, record_of
 from cfs.fs.gate.s3.writing import Writer
@@ -238,15 +239,16 @@ def _page(
 
 
 def _wanted(part: Tree) -> Wanted:
-    number = part.get("PartNumber").strip()
-    if not number.isdecimal():
-        raise S3Error("MalformedXML", f"{number} is no number of a part")
+    text = part.get("PartNumber").strip()
+    number = read_decimal(text)
+    if number is None:
+        raise S3Error("MalformedXML", f"{text} is no number of a part")
     sums = {
         name: part.get(f"Checksum{name.upper()}").strip()
         for name in digests.ALGORITHMS
         if part.all(f"Checksum{name.upper()}")
     }
-    return Wanted(int(number), part.get("ETag").strip().strip('"'), sums)
+    return Wanted(number, part.get("ETag").strip().strip('"'), sums)
 
 
 def _people(upload: Upload) -> list[tuple[str, Content]]:

@@ -24,9 +24,10 @@ from cfs.core.formats import UNREADABLE
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import checksum_join, digests, keys
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.notes import Notes, read_notes
+from cfs.fs.gate.s3.notes import Notes, is_word, read_notes
 from cfs.fs.gate.s3.object_operations import copy_span
 from cfs.fs.gate.s3.reading import Span
+from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Place, Spot, Tree
 from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import FindSpot, Stored, Writer
@@ -107,10 +108,10 @@ class Uploads:
 
     async def find(self, bucket: Bucket, upload: str, key: bytes | None = None) -> Upload:
         """Find an upload, of a key if one is given. Raises NoSuchUpload."""
-        names = [keys.ASIDE, keys.UPLOADS, upload.encode("utf-8", "surrogateescape")]
-        _, ino = await self._tree.follow(bucket.ino, names, ITSELF)
-        if ino is not None and len(upload) == ID_CHARACTERS:
-            found = await self._read(upload, ino)
+        if len(upload) == ID_CHARACTERS and is_word(upload):
+            names = [keys.ASIDE, keys.UPLOADS, upload.encode()]
+            _, ino = await self._tree.follow(bucket.ino, names, ITSELF)
+            found = None if ino is None else await self._read(upload, ino)
             if found is not None and key in {None, found.key}:
                 return found
         raise S3Error("NoSuchUpload", f"there is no upload {upload}: it was completed or aborted")
@@ -135,7 +136,9 @@ class Uploads:
         if ino is not None:
             entries = await self._tree.entries(ino)
             await run_all(
-                read, [(name.decode(), child) for name, child, _ in entries], at_once=AT_ONCE
+                read,
+                [(name.decode(), child) for name, child, _ in entries if name.isascii()],
+                at_once=AT_ONCE,
             )
         return sorted(found, key=lambda one: (one.key, one.directory.btime_ns, one.id))
 
@@ -158,11 +161,12 @@ class Uploads:
 
         async def read(entry: tuple[bytes, int, bool]) -> None:
             attr = await self._files.getattr(entry[1])
-            if stat.S_ISREG(attr.mode):
-                found.append(Part(int(entry[0]), attr, await read_notes(self._files, attr)))
+            number = read_decimal(entry[0].decode("latin-1"))
+            if stat.S_ISREG(attr.mode) and number is not None:
+                found.append(Part(number, attr, await read_notes(self._files, attr)))
 
         await run_all(read, await self._tree.entries(upload.directory.ino), at_once=AT_ONCE)
-        return sorted(found)
+        return sorted(found, key=lambda part: part.number)
 
     # --- ending
 
@@ -199,18 +203,19 @@ class Uploads:
         notes, name = record.notes, record.algorithm
         notes.etag = checksum_join.joined_etag([part.notes.etag for part in parts])
         notes.parts = [part.attr.size for part in parts]
+        notes.checksum = {}  # a program on a mount may have written the record
         sums = [part.notes.checksum.get(name, "") for part in parts]
         if name and all(sums):
             values = [
                 digests.decode(text, digests.size_of(name), "a part's checksum") for text in sums
             ]
-            if record.composite:
+            notes.composite = record.composite or name not in checksum_join.JOINED
+            if notes.composite:
                 value = checksum_join.composite(name, values)
             else:
                 value = checksum_join.joined(name, zip(values, notes.parts, strict=True))
-            suffix = f"-{len(parts)}" if record.composite else ""
+            suffix = f"-{len(parts)}" if notes.composite else ""
             notes.checksum = {name: digests.encode(value) + suffix}
-            notes.composite = record.composite
         return notes
 
     async def remove(self, bucket: Bucket, upload: Upload) -> None:
