@@ -440,7 +440,7 @@ def read_manifest(place: Objects, name: str = "") -> dict[str, Any]:
         manifest: dict[str, Any] = json.loads(place.get(at))
         kept = manifest.pop("check", None)
         is_whole = kept is None or kept == _check_of(manifest)
-        level: int = manifest["version"]
+        level = msgspec.convert(manifest["version"], int)
         if level <= levels.newest():
             msgspec.convert(manifest, _Manifest)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
@@ -459,13 +459,19 @@ def _check_of(manifest: dict[str, Any]) -> str:
     return blake2b(json.dumps(manifest, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
+_Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+_GroupNumber = Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,5}\Z")]
+_PieceName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+"""It becomes a path."""
+
+
 class _Group(msgspec.Struct):
-    index: int
-    term: int
+    index: _Number
+    term: _Number
     digest: str
-    records: int
-    pieces: list[str]
-    level: int = levels.OLDEST
+    records: _Number
+    pieces: list[_PieceName]
+    level: _Number = levels.OLDEST
 
 
 class _Manifest(msgspec.Struct):
@@ -474,12 +480,16 @@ class _Manifest(msgspec.Struct):
     cluster: str
     cluster_id: str
     shards: int
-    made_ms: int
-    groups: dict[str, _Group]
+    made_ms: _Number
+    groups: dict[_GroupNumber, _Group]
+
+    def __post_init__(self) -> None:
+        if "0" not in self.groups:
+            raise ValueError("it lacks the root group")
 
 
 def read_records(place: Objects, names: list[str]) -> Iterator[Records]:
-    """Yield the records of pieces, checked. Raises Corrupt, Unavailable."""
+    """Yield the records of pieces, checked. Raises Corrupt, Malformed, Unavailable."""
     for name in names:
         at = f"{place.place}/{_piece(name)}"
         try:
