@@ -120,7 +120,7 @@ def decode_token(text: str) -> Token:
     if text.startswith(SEVERAL_PREFIX):
         raise Malformed("this token is for several roles; use it with 'cfs node join'")
     if not text.startswith(PREFIX):
-        if numbered := re.fullmatch(r"cfs(\d+)\.([\w-]+)", text):
+        if numbered := re.fullmatch(r"cfs(\d{1,9})\.([\w-]+)", text):
             raise _of_number(int(numbered[1]), numbered[2])
         raise Malformed(f"this is no token: one starts with {PREFIX} or {SEVERAL_PREFIX}")
     try:

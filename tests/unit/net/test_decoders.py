@@ -6,15 +6,21 @@ decoder that reads another party's bytes gets bytes of chance, and good ones wit
 
 from __future__ import annotations
 
+import base64
+
 import msgspec
 import pytest
+from crc32c import crc32c
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cfs.core.api import meta, root
 from cfs.core.api.methods import METHODS
+from cfs.core.data import compression
+from cfs.core.data.pipeline import Sealer
 from cfs.core.errors import CfsError, Corrupt, Malformed, Refused, from_wire
 from cfs.core.formats import UNREADABLE
+from cfs.core.levels import Newer
 from cfs.core.meta import acl
 from cfs.core.raft import message as raft
 from cfs.core.segment import container
@@ -24,7 +30,7 @@ from cfs.net import hello
 from cfs.net.frame import HEADER_BYTES, Kind, encode, parse_header
 from cfs.net.handlers import DECODE_REPLY, DECODE_REQUEST
 from cfs.net.peer import _read_error
-from cfs.net.token import PREFIX, SEVERAL_PREFIX, decode_tokens
+from cfs.net.token import PREFIX, SEVERAL_PREFIX, decode_token, decode_tokens
 
 pack = msgspec.msgpack.encode
 seeded = settings(max_examples=60, deadline=None, derandomize=True, database=None)
@@ -115,9 +121,34 @@ def test_messages_between_replicas(data: bytes) -> None:
 @seeded
 @given(st.text(max_size=90), st.sampled_from([PREFIX, SEVERAL_PREFIX, ""]))
 @example("\udcff", PREFIX)
+@example("cfs" + "9" * 5000 + ".a", "")
 @example("eNprYFhSklmSk6pXUlGSCAAdPAVe", SEVERAL_PREFIX)
 def test_tokens(text: str, prefix: str) -> None:
     _read(decode_tokens, prefix + text, Malformed)
+
+
+@seeded
+@given(st.integers(0, 7), values)
+def test_tokens_and_invitations_whose_checksum_matches(at: int, value: object) -> None:
+    fields: list[object] = [1, b"cluster", "site", b"id", [["host", 1]], b"ca", b"own", b"key"]
+    fields[at] = value
+    text = base64.urlsafe_b64encode(pack([*fields, crc32c(pack(fields))])).decode()
+    _read(decode_token, PREFIX + text, (Malformed, Newer))
+
+
+PLAIN = b"plain " * 50
+SEALER = Sealer({1: bytes(32)}, 1)
+SEALED = SEALER.seal(PLAIN)
+
+
+@seeded
+@given(damaged(SEALED.blob) | st.binary(), damaged(bytes(compression.compress(PLAIN)[1])))
+def test_sealed_chunks(blob: bytes, body: bytes) -> None:
+    opened = _read(lambda data: SEALER.open(SEALED.chunk_id, 1, SEALED.raw, data), blob, Corrupt)
+    assert opened in {None, PLAIN}
+    for codec in compression.Codec:  # as a member with the key could seal it
+        plain = _read(lambda data, c=codec: compression.expand(c, data, len(PLAIN)), body, Corrupt)
+        assert plain is None or len(plain) == len(PLAIN)
 
 
 @seeded
