@@ -8,18 +8,23 @@ client takes for an MD5.
 from __future__ import annotations
 
 import stat
+import zlib
 
 import msgspec
 
 from cfs.core.api.meta import Attr
 from cfs.core.formats import UNREADABLE, Format
 from cfs.core.meta.entries import NAME_BYTES_MAX
+from cfs.core.meta.xattrs import VALUE_BYTES_MAX
 from cfs.fs.client.files import Files
 
 _FORMAT = Format("what S3 notes of an object", "what is not known is passed over", levels=())
 XATTR = b"user.s3"
 FOLDER = b"user.s3.folder"
 """Of a directory that was made for a key, and goes with the last key in it."""
+PARTS_MAX = 10_000
+_LENGTH_BYTES = 5
+"""Of a part's length where they are packed, big endian: a part has 5 GiB at most."""
 
 
 class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -40,6 +45,8 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The checksum is one of the parts' checksums."""
     parts: list[int] = []
     """Their lengths."""
+    packed_parts: bytes = b""
+    """In the attribute alone, in place of `parts` where those do not fit: the lengths, deflated."""
     id: str = ""
     """Of the version, where the bucket keeps them; see `versions`."""
     deleted: bool = False
@@ -47,7 +54,11 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     def encoded(self) -> bytes:
         """Give the attribute's value."""
-        return msgspec.json.encode(self)
+        value = msgspec.json.encode(self)
+        if len(value) <= VALUE_BYTES_MAX:
+            return value
+        packed = zlib.compress(b"".join(length.to_bytes(_LENGTH_BYTES) for length in self.parts))
+        return msgspec.json.encode(msgspec.structs.replace(self, parts=[], packed_parts=packed))
 
 
 _DECODER = msgspec.json.Decoder(Notes)
@@ -76,7 +87,9 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
     """
     try:
         notes = _DECODER.decode(value) if value else Notes()
-    except UNREADABLE:  # a program set it
+        if notes.packed_parts:
+            notes.parts, notes.packed_parts = _unpacked(notes.packed_parts), b""
+    except (*UNREADABLE, zlib.error):  # a program set it
         notes = Notes()
     if notes.id and not is_word(notes.id):
         notes.id = ""
@@ -90,6 +103,12 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
 def is_word(text: str) -> bool:
     """Tell whether a text can be an id or an algorithm: those name files and XML elements."""
     return len(text) <= NAME_BYTES_MAX and text.isascii() and text.isalnum()
+
+
+def _unpacked(packed: bytes) -> list[int]:
+    data = zlib.decompressobj().decompress(packed, PARTS_MAX * _LENGTH_BYTES)
+    starts = range(0, len(data), _LENGTH_BYTES)
+    return [int.from_bytes(data[at : at + _LENGTH_BYTES]) for at in starts]
 
 
 def _is_possible(notes: Notes, attr: Attr) -> bool:

@@ -13,7 +13,7 @@ from cfs.fs.gate.s3.conditions import xml_date
 from cfs.fs.gate.s3.documents import Content, Tree, parse
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX, folded
-from cfs.fs.gate.s3.notes import Notes, read_notes, size_of
+from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, read_notes, size_of
 from cfs.fs.gate.s3.object_operations import (
     ObjectOperations,
     checksum_elements,
@@ -27,7 +27,7 @@ from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, exact_range
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.tree import Bucket
-from cfs.fs.gate.s3.uploads import PARTS_MAX, Upload, Uploads, Wanted, record_of
+from cfs.fs.gate.s3.uploads import Upload, Uploads, Wanted, record_of
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.http.message import Response
 

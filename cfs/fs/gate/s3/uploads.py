@@ -24,7 +24,7 @@ from cfs.core.formats import UNREADABLE
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import checksum_join, digests, keys
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.notes import Notes, is_word, read_notes
+from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, is_word, read_notes
 from cfs.fs.gate.s3.object_operations import copy_span
 from cfs.fs.gate.s3.reading import Span
 from cfs.fs.gate.s3.scalars import read_decimal
@@ -35,7 +35,6 @@ from cfs.net.ports import Entropy
 from cfs.net.tasks import run_all
 
 XATTR = b"user.s3.upload"
-PARTS_MAX = 10_000
 PART_BYTES_MIN = 5 << 20
 """Of all parts but the last."""
 ID_CHARACTERS = 32
