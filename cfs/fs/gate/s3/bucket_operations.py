@@ -68,12 +68,13 @@ class BucketOperations:
 
     async def open(self, ask: Ask, *, writes: bool = False) -> Bucket:
         """Let a request into its bucket. Raises S3Error."""
-        request = Visit(ask.user, ask.key, ask.action, partial(value_of, ask), writes=writes)
+        version = ask.query.get("versionId", "")
+        request = Visit(ask.user, ask.key, ask.action, partial(value_of, ask), writes, version)
         return await self._buckets.open(ask.bucket, ask.access, request)
 
-    async def open_source(self, ask: Ask, name: str, key: bytes) -> Bucket:
+    async def open_source(self, ask: Ask, name: str, key: bytes, version: str = "") -> Bucket:
         """Let a request read an object of another bucket. Raises S3Error."""
-        request = Visit(ask.user, key, "GetObject", partial(value_of, ask))
+        request = Visit(ask.user, key, "GetObject", partial(value_of, ask), version=version)
         return await self._buckets.open(name, ask.access, request)
 
     async def settings(self, name: str, access: Access) -> Settings:

@@ -44,6 +44,14 @@ class Visit(NamedTuple):
     values: Values
     """What conditions of policies ask for."""
     writes: bool = False
+    version: str = ""
+    """Of the object, if one is named."""
+
+    @property
+    def actions(self) -> set[str]:
+        """Its names in policies: `GetObject` of a version is `GetObjectVersion`, too."""
+        of_version = self.action.replace("Object", "ObjectVersion")
+        return {self.action, of_version} if self.version else {self.action}
 
 
 class Listed(NamedTuple):
@@ -83,10 +91,11 @@ class Buckets:
                 raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
         attr = await self._find(said)
         policy = "" if attr is None else (await read_settings(self._files, attr.ino)).policy
-        judged = judge(policy, name, visit.key, visit.action, key, visit.values)
-        if key is None and not judged and not (said.public and not writes and judged is None):
+        verdicts = {judge(policy, name, visit.key, a, key, visit.values) for a in visit.actions}
+        is_denied = False in verdicts
+        if key is None and (is_denied or not (True in verdicts or (said.public and not writes))):
             raise S3Error("AccessDenied", f"sign the request: bucket {name} is not for everybody")
-        if judged is False:
+        if is_denied:
             raise S3Error("AccessDenied", f"the policy of bucket {name} denies {visit.action}")
         if attr is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)

@@ -151,7 +151,7 @@ class ObjectOperations:
         name, _, key = path.partition(b"/")
         if not key:
             raise S3Error("InvalidArgument", f"x-amz-copy-source is BUCKET/KEY, not {named}")
-        bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key)
+        bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key, version)
         found, notes = await self._found(bucket, key, version)
         check_read(ask.headers, notes.etag, found.attr.mtime_ns, prefix="x-amz-copy-source-")
         return found, notes, (bucket.name, key, version)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from cfs.core.errors import CfsError
@@ -55,7 +56,7 @@ class RemovalOperations:
 
     async def remove_many(self, ask: Ask) -> Response:
         """`DeleteObjects`: each by itself; the answer names those that stay, and why."""
-        bucket = await self._buckets.open(ask, writes=True)
+        await self._buckets.open(ask, writes=True)
         body = await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
         tree = parse(body, "Delete")
         names = ("VersionId", "ETag", "LastModifiedTime", "Size")
@@ -68,7 +69,9 @@ class RemovalOperations:
         ends: dict[Wanted, S3Error | dict[str, str]] = {}
 
         async def remove(one: Wanted) -> None:
+            alone = replace(ask, key=one.key, query={"versionId": one.version})
             try:
+                bucket = await self._buckets.open(alone, writes=True)  # policies speak of keys
                 ends[one] = await self._removed(bucket, one)
             except CfsError as error:
                 ends[one] = translated(error)

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from tests.unit.fs.gate.s3.served import ANN, ask
+from tests.unit.fs.gate.s3.served import ANN, Served, ask
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
 
@@ -67,6 +67,35 @@ def test_a_policy_lets_strangers_in_and_keeps_users_out(s3, served, bucket):
     assert s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"] is False
     assert code_of(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
     assert ask(f"{served.url}/{bucket}/open/a")[0] == 403
+
+
+def test_a_policy_counts_for_each_of_many_keys(served: Served, bucket: str) -> None:
+    s3 = served.client()
+    for key in ("kept/a", "free/a"):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"x")
+    rule = statement(bucket, "Deny", "*", "s3:DeleteObject", "/kept/*")
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
+    wanted = {"Objects": [{"Key": "kept/a"}, {"Key": "free/a"}]}
+    done = s3.delete_objects(Bucket=bucket, Delete=wanted)
+    assert [(one["Key"], one["Code"]) for one in done["Errors"]] == [("kept/a", "AccessDenied")]
+    assert keys_of(s3, bucket) == ["kept/a"]
+
+
+def test_a_policy_keeps_versions(served: Served, bucket: str) -> None:
+    s3 = served.client()
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    old = {"Key": "a", "VersionId": s3.put_object(Bucket=bucket, Key="a")["VersionId"]}
+    rule = statement(bucket, "Deny", "*", ["s3:DeleteObjectVersion", "s3:GetObjectVersion"], "/*")
+    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
+    assert s3.get_object(Bucket=bucket, Key="a")["VersionId"] == old["VersionId"]
+    assert s3.delete_object(Bucket=bucket, Key="a")["DeleteMarker"]
+    for call in (s3.get_object, s3.delete_object):
+        assert code_of(call, Bucket=bucket, **old) == "AccessDenied"
+    source = {"Bucket": bucket, **old}
+    assert code_of(s3.copy_object, Bucket=bucket, Key="b", CopySource=source) == "AccessDenied"
+    done = s3.delete_objects(Bucket=bucket, Delete={"Objects": [old]})
+    assert [one["Code"] for one in done["Errors"]] == ["AccessDenied"]
+    assert len(s3.list_object_versions(Bucket=bucket)["Versions"]) == 1
 
 
 @pytest.mark.parametrize(
