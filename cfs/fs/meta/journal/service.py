@@ -7,7 +7,7 @@ of a term names that term or a later one from then on, so no earlier leader find
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -63,7 +63,9 @@ class JournalService:
                 if caught_up := [g for g in groups if g.doubtful and not g.machine.doubtful]:
                     await run_all(end_doubt, caught_up)
 
-    async def _keep(self, context: Context, record: JournalRecord, _payload: Any) -> RecordKept:
+    def _keep(
+        self, context: Context, record: JournalRecord, _payload: Any
+    ) -> Awaitable[RecordKept]:
         journal.check(record)
         shard, peer = shard_of(Ino(record.journal.ino)), context.peer
         group = self._group(group_of(shard))
@@ -84,7 +86,10 @@ class JournalService:
                 raise not_owned(session, peer)
         group.journals.add(record, peer.name)
         self.kept_count += 1
-        answer = RecordKept(term=group.term, voters=voters)
+        self._host.writer.submit()  # the disk works while the task that waits for it is made
+        return self._once_written(RecordKept(term=group.term, voters=voters))
+
+    async def _once_written(self, answer: RecordKept) -> RecordKept:
         await self._host.writer.written()
         return answer
 
