@@ -36,6 +36,7 @@ location        which cluster a command is about
 version         which version of the package this is
 address         where a node listens, and whether others reach it there
 screen          what is printed: names as they are, tables, colours
+figures         sums of a status, sizes for people
 report          what a command did: a sentence, or an event for programs
 places          where backups lie, as people name it
 watching        an answer shown again and again

@@ -11,6 +11,7 @@ import typer
 
 from cfs.cli import admin_node, backup, events, jobs, restore, scrub, top, upgrade
 from cfs.cli.configuration import ConfigurationError, nearest
+from cfs.cli.figures import size
 from cfs.cli.jobs import (
     ADMIN,
     Detach,
@@ -25,7 +26,6 @@ from cfs.cli.jobs import (
 from cfs.cli.placement import show_plan
 from cfs.cli.quantity import parse_profile, parse_rate, seconds_of, share_of
 from cfs.cli.report import Events, Json, report
-from cfs.cli.status import size
 from cfs.core.api import admin
 
 WIDTH = 100

@@ -10,12 +10,13 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
+from cfs.cli.figures import size
 from cfs.cli.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, start_and_follow
 from cfs.cli.node import enrol_here, make_token
 from cfs.cli.placement import WIDTH, Domain, exposed, show_plan
 from cfs.cli.report import Events, Json, report
 from cfs.cli.screen import Console, one_line
-from cfs.cli.status import fetch, size
+from cfs.cli.status import fetch
 from cfs.core.api import admin
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused

@@ -10,11 +10,10 @@ import typer
 
 from cfs.cli import address, authority, units
 from cfs.cli.configuration import (
-    FILE_NAME,
     Configuration,
     LogSection,
     NodeSection,
-    dump,
+    write_configuration,
 )
 from cfs.cli.location import OneAdministrator
 from cfs.cli.placement import Domain
@@ -22,7 +21,6 @@ from cfs.cli.quantity import host_of, name_of, parse_profile, port_of
 from cfs.cli.report import Events, report
 from cfs.cli.screen import one_line, typed
 from cfs.core.errors import Refused
-from cfs.fs.disk.whole import write_whole
 from cfs.fs.root.bootstrap import (
     PLACEMENT_COUNT,
     SHARD_COUNT,
@@ -170,8 +168,3 @@ def make(
         shutil.move(made, admin)
         made = admin
     return made
-
-
-def write_configuration(directory: Path, configuration: Configuration) -> None:
-    """Write a node directory's configuration file."""
-    write_whole(directory / FILE_NAME, dump(configuration).encode(), mode=0o644)

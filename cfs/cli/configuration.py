@@ -33,6 +33,7 @@ from cfs.cli.quantity import (
     seconds_of,
 )
 from cfs.core.api.cluster import Role
+from cfs.fs.disk.whole import write_whole
 
 FILE_NAME = "cfs.toml"
 ConfigurationError = quantity.ConfigurationError
@@ -335,3 +336,8 @@ def _toml(value: Any) -> str:
     if isinstance(value, str):
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
     return str(value)
+
+
+def write_configuration(directory: Path, configuration: Configuration) -> None:
+    """Write a node directory's configuration file."""
+    write_whole(directory / FILE_NAME, dump(configuration).encode(), mode=0o644)

@@ -11,11 +11,11 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
+from cfs.cli.figures import size
 from cfs.cli.jobs import ADMIN, Directory, ask_admin
 from cfs.cli.report import Json
 from cfs.cli.screen import Console, one_line, styled
 from cfs.cli.scrub import path_inside
-from cfs.cli.status import size
 from cfs.core.api import admin
 
 WIDTH = 150

@@ -13,7 +13,6 @@ from pathlib import Path
 import trio
 import typer
 
-from cfs.cli.cluster import write_configuration
 from cfs.cli.configuration import (
     FILE_NAME,
     Configuration,
@@ -21,6 +20,7 @@ from cfs.cli.configuration import (
     LogSection,
     NodeSection,
     StorageSection,
+    write_configuration,
 )
 from cfs.cli.quantity import host_of, name_of, port_of
 from cfs.cli.report import report

@@ -13,8 +13,12 @@ from rich.table import Table
 
 from cfs.cli import address, joining, units
 from cfs.cli.ask import ask_admin, ask_root
-from cfs.cli.cluster import write_configuration
-from cfs.cli.configuration import Configuration, ConfigurationError, NodeSection
+from cfs.cli.configuration import (
+    Configuration,
+    ConfigurationError,
+    NodeSection,
+    write_configuration,
+)
 from cfs.cli.location import OneAdministrator
 from cfs.cli.own import own
 from cfs.cli.placement import Domain

@@ -19,8 +19,8 @@ from rich.console import ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from cfs.cli.figures import size, totals, with_domains
 from cfs.cli.screen import Console, one_line, styled
-from cfs.cli.status import size, totals, with_domains
 from cfs.core import levels
 from cfs.core.api.root import NodeStatus, Status, WorkerStatus
 

@@ -9,8 +9,8 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
+from cfs.cli.figures import size
 from cfs.cli.screen import Console
-from cfs.cli.status import size
 from cfs.core.api.admin import Plan
 
 WIDTH = 140

@@ -19,13 +19,13 @@ from rich.table import Table
 
 from cfs.cli.ask import label_of
 from cfs.cli.configuration import ConfigurationError
+from cfs.cli.figures import size
 from cfs.cli.jobs import follow
 from cfs.cli.mounted import place_of, related
 from cfs.cli.quantity import bytes_of, count_of, seconds_of
 from cfs.cli.report import Events, Json, report
 from cfs.cli.screen import Console, one_line
 from cfs.cli.snapshot import ADMIN, WIDTH, Directory, ask_admin
-from cfs.cli.status import size
 from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused

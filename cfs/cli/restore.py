@@ -29,8 +29,7 @@ from cfs.cli.backup import (
     root_state,
     say_proxy,
 )
-from cfs.cli.cluster import write_configuration
-from cfs.cli.configuration import Configuration, LogSection, NodeSection
+from cfs.cli.configuration import Configuration, LogSection, NodeSection, write_configuration
 from cfs.cli.meter import Meter
 from cfs.cli.mounted import place_of
 from cfs.cli.places import Credentials, Endpoint, Region, open_place

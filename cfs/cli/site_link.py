@@ -19,8 +19,7 @@ import trio
 
 from cfs.cli.ask import ask_root
 from cfs.cli.client_node import connect
-from cfs.cli.cluster import write_configuration
-from cfs.cli.configuration import Configuration, NodeSection
+from cfs.cli.configuration import Configuration, NodeSection, write_configuration
 from cfs.cli.process import Process
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.insight import ExportState, ExportStateReply

@@ -11,10 +11,10 @@ from rich.console import Group
 from rich.table import Table
 
 from cfs.cli import watching
+from cfs.cli.figures import size
 from cfs.cli.jobs import ADMIN, Directory, ask_admin
 from cfs.cli.report import Json
 from cfs.cli.screen import Console, one_line, styled
-from cfs.cli.status import size
 from cfs.core.api import admin
 
 WATCH_S = 2.0

@@ -22,13 +22,13 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
+from cfs.cli.figures import size
 from cfs.cli.location import Beside
 from cfs.cli.mounted import SNAPSHOTS, Place, mount_here, place_of
 from cfs.cli.quantity import seconds_of
 from cfs.cli.report import Json, report
 from cfs.cli.screen import Console, one_line
 from cfs.cli.snapshot import ADMIN, WIDTH, Directory, ask_admin
-from cfs.cli.status import size
 from cfs.core.api.admin import TrashKeep
 from cfs.core.errors import NotFound, Refused
 

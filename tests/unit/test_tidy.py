@@ -1,6 +1,7 @@
 """The rules of the tree that no linter knows: layers, sizes, names."""
 
 import ast
+import graphlib
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,25 @@ def check_imports(layer, tree):
             assert LAYERS.index(words[1]) <= LAYERS.index(layer), f"{layer} imports {name}"
         if layer == "core":
             assert words[0] not in IMPURE, f"core imports {name}"
+
+
+def name_of(path: Path) -> str:
+    return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def imported(node: ast.AST) -> set[str]:
+    """Give what may be modules that it imports, inside functions too; not for types alone."""
+    if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+        return set()
+    if isinstance(node, ast.ImportFrom):
+        return {str(node.module), *(f"{node.module}.{one.name}" for one in node.names)}
+    return {name for child in ast.iter_child_nodes(node) for name in imported(child)}
+
+
+def test_imports_have_no_circle() -> None:
+    graph = {name_of(path): imported(ast.parse(path.read_text())) for path in MODULES}
+    assert "cfs.cli.overview" in graph["cfs.cli.status"]
+    graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names one
 
 
 def test_tasks_of_one_operation_fail_as_one():

@@ -1,0 +1,58 @@
+"""What a status sums up to, and bytes as people read them: for every command that shows either."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from cfs.core.api.root import NodeStatus, Status
+from cfs.core.api.store import StoreStat
+
+_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
+
+
+def totals(found: Status) -> dict[str, int]:
+    """Sum what the storage nodes and shards report. Bytes."""
+    stores = [n.heartbeat.store for n in found.nodes if n.heartbeat and n.heartbeat.store]
+    metas = [n.heartbeat for n in found.nodes if n.heartbeat and n.role == "meta"]
+    return {
+        "logical": found.logical_bytes,
+        "inline": found.inline_bytes,
+        "deduplicated": sum(s.raw_bytes for s in stores),
+        "compressed": sum(s.sealed_bytes for s in stores),
+        "stored": sum(s.stored for s in stores),
+        "allocated": sum(s.allocated for s in stores),
+        **room(stores),
+        "store_indexes": sum(s.index_bytes for s in stores),
+        "meta_logs": sum(h.meta_log_bytes for h in metas),
+        "meta_state": sum(h.meta_state_bytes for h in metas),
+        "corrupt_reads": sum(s.corrupt_reads for s in stores),
+        "inodes": found.inodes,
+    }
+
+
+def room(stores: Iterable[StoreStat]) -> dict[str, int]:
+    """Sum capacity and free room: a file system counts once, whoever shares it. Bytes."""
+    by_device: dict[str, tuple[int, int]] = {}
+    for disk in (d for s in stores for d in s.disks if d.usable):
+        size_of, free = by_device.get(disk.device, (disk.size, disk.free))
+        by_device[disk.device] = (max(size_of, disk.size), min(free, disk.free))
+    return {
+        "capacity": sum(size_of for size_of, _ in by_device.values()),
+        "free": sum(free for _, free in by_device.values()),
+    }
+
+
+def with_domains(found: Status) -> list[tuple[NodeStatus, str]]:
+    """Give every node with its failure domain."""
+    domains = {n.node_id: n.domain for n in found.map.nodes}
+    return [(node, domains[node.node_id]) for node in found.nodes]
+
+
+def size(count: int) -> str:
+    """Write bytes the way people read them."""
+    value = float(count)
+    for unit in _UNITS:
+        if value < 1024 or unit == _UNITS[-1]:
+            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    raise AssertionError
