@@ -69,8 +69,8 @@ def _unanswered(process: Process, away: dict[int, CfsError], total: int) -> Dead
     """Say who cannot be reached, and what to do."""
     names = [f"{process.view.name_of(node) or node} ({error})" for node, error in away.items()]
     named = "; ".join(names[:NAMES_MAX]) + "; ..." * (len(names) > NAMES_MAX)
-    refused = all(error.detail.get("refused") for error in away.values())
-    if any(error.detail.get("outdated") for error in away.values()):
+    refused = all(error.is_turned_away for error in away.values())
+    if any(error.is_outdated for error in away.values()):
         cure = "install the release that the nodes run"
     elif refused:
         cure = (

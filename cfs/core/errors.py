@@ -7,6 +7,8 @@
     │   ├── StaleEpoch   refresh the cluster map, then send again
     │   ├── Unavailable  no quorum, node down, queue full, connection lost
     │   │   ├── SessionUnknown  the leader wants the session opened first
+    │   │   ├── TooSlow         no connection in time; more time might have helped
+    │   │   ├── Revoked         the node has shut this certificate out, for good
     │   │   └── Answered        an operation of that number has its answer already
     │   └── Locked       a cross-shard transaction holds the name; resolve `txid`, then again
     │       └── PlanAgain       names changed meanwhile, and nobody holds them
@@ -43,6 +45,16 @@ class CfsError(Exception):
         super().__init__(message)
         self.message = message
         self.detail = {**self.marks, **detail}
+
+    @property
+    def is_turned_away(self) -> bool:
+        """Tell whether a call failed because the node tried last would not have this one."""
+        return bool(self.detail.get("refused"))
+
+    @property
+    def is_outdated(self) -> bool:
+        """Tell whether a call failed at a node that found this software too old."""
+        return bool(self.detail.get("outdated"))
 
     def to_wire(self) -> list[Any]:
         """Give `[code, errno, message, detail]`."""
@@ -97,6 +109,18 @@ class SessionUnknown(Unavailable):
     """The leader has to be told of the session first, and what it holds."""
 
     marks: ClassVar[Mapping[str, Any]] = {"session_unknown": True}
+
+
+class TooSlow(Unavailable):
+    """No connection came about in time; more time might have helped."""
+
+    marks: ClassVar[Mapping[str, Any]] = {"slow": True}
+
+
+class Revoked(Unavailable):
+    """The node has shut this certificate out, for good."""
+
+    marks: ClassVar[Mapping[str, Any]] = {"revoked": True}
 
 
 class Answered(Unavailable):

@@ -63,9 +63,8 @@ class Leaders:
     ) -> Any:  # fmt: skip
         """Call the leader of `group` until it answers; `deadline` in trio time.
 
-        Raises DeadlineExceeded past that (the outcome is unknown; its detail tells whether the node
-        tried last `refused` this one, and whether any found its software `outdated`),
-        SessionUnknown, and everything that is not retryable.
+        Raises DeadlineExceeded past that (the outcome is unknown; see its `is_turned_away` and
+        `is_outdated`), SessionUnknown, and everything that is not retryable.
         """
         limit_s = (attempt_s or self._attempt_s) if BY_NAME[method].idempotent else float("inf")
         why, refused, outdated = "its nodes are not known", False, False  # no error: it has frames
@@ -82,8 +81,8 @@ class Leaders:
                     self.known[group] = node
                     raise
                 except (Retryable, DeadlineExceeded) as error:
-                    why, refused = str(error), bool(error.detail.get("refused"))
-                    outdated = outdated or bool(error.detail.get("outdated"))
+                    why, refused = str(error), error.is_turned_away
+                    outdated = outdated or error.is_outdated
                     if isinstance(error, DeadlineExceeded) and not BY_NAME[method].idempotent:
                         self.forget(group, node)
                         raise

@@ -17,7 +17,7 @@ import outcome
 import trio
 
 from cfs.core import levels
-from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Unavailable
+from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Revoked, TooSlow, Unavailable
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Handler, Service
@@ -59,13 +59,9 @@ class _Link:
 
     def unavailable(self, node: int) -> Unavailable:
         """Say why there is no connection. A refusal is final for this node, not for its peers."""
-        return Unavailable(
-            f"node {node}: {self.error}",
-            node=node,
-            refused=self.refused,
-            revoked=self.revoked,
-            outdated=self.outdated,
-        )
+        kind = Revoked if self.revoked else Unavailable
+        said = f"node {node}: {self.error}"
+        return kind(said, node=node, refused=self.refused, outdated=self.outdated)
 
 
 class Pool:
@@ -131,8 +127,8 @@ class Pool:
         """Call a node, connecting on demand.
 
         Raises what `Peer.call` raises, and Unavailable at once while the node is known dead;
-        `detail["refused"]` tells that it would not have us (or we it), `detail["outdated"]` that
-        the software of this side is too old for the cluster.
+        its `is_turned_away` tells that it would not have us (or we it), `is_outdated` that the
+        software of this side is too old for the cluster.
         """
         link = self._links.get((node, method in BULK_METHODS))
         if link is not None and link.peer is not None and link.peer.alive:
@@ -268,7 +264,7 @@ class Pool:
             link.outdated = isinstance(error, levels.Newer)
             link.revoked = link.refused and error.detail.get("reason") == "revoked"
             link.failed = True
-            slow = error.detail.get("slow", False)
+            slow = isinstance(error, TooSlow)
             link.limit_s = min(2 * link.limit_s, CONNECT_LIMIT_S_MAX) if slow else CONNECT_LIMIT_S
             link.retry_at = trio.current_time() + link.backoff_s
             link.backoff_s = min(2 * link.backoff_s, BACKOFF_S_MAX)
@@ -293,10 +289,7 @@ class Pool:
                 self._on_disconnect(node, peer)
 
     async def _open(self, host: str, port: int, node: int | None, limit_s: float) -> Peer:
-        """Connect, authenticate and greet. Raises Unavailable, Refused, Malformed.
-
-        `detail["slow"]` tells that more time might have helped.
-        """
+        """Connect, authenticate and greet. Raises TooSlow, Unavailable, Refused, Malformed."""
         try:
             with trio.fail_after(limit_s):
                 peer = await self._greeted(host, port, node)
@@ -304,7 +297,7 @@ class Pool:
                     peer.close("this side has a new certificate")
                     peer = await self._greeted(host, port, node)
         except trio.TooSlowError:
-            raise Unavailable(f"{host}:{port} did not answer in {limit_s} s", slow=True) from None
+            raise TooSlow(f"{host}:{port} did not answer in {limit_s} s") from None
         return peer
 
     async def _greeted(self, host: str, port: int, node: int | None) -> Peer:

@@ -77,7 +77,7 @@ def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unst
             for inode in client.inodes.values()
         ),
         cause="" if failure is None else str(failure),
-        refused=failure is not None and bool(failure.detail.get("refused")),
+        refused=failure is not None and failure.is_turned_away,
     )
 
 

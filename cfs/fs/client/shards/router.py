@@ -9,7 +9,7 @@ import structlog
 import trio
 
 from cfs.core.api import root
-from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
+from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Revoked
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import MapView
@@ -60,10 +60,8 @@ class Router:
     async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
         try:
             reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
-        except Unavailable as error:
-            if error.detail.get("revoked"):  # for good: nobody waits for that
-                raise Refused(str(error), reason="revoked") from error
-            raise
+        except Revoked as error:  # nobody waits for that
+            raise Refused(str(error), reason="revoked") from error
         return reply
 
     def voters(self, group: int) -> Sequence[int]:

@@ -102,13 +102,13 @@ class HeartbeatSender:
 
     def _unheard(self, error: Exception) -> None:
         """Complain of being shut out at once, of silence after a while; once each, not per beat."""
-        if isinstance(error, CfsError) and error.detail.get("outdated"):
+        if isinstance(error, CfsError) and error.is_outdated:
             raise levels.Newer(
                 "the cluster has risen beyond this software, which runs at levels up to "
                 f"{levels.newest()}: install the release that the other nodes run (cfs status)",
                 reason="level",
             ) from error
-        if isinstance(error, CfsError) and error.detail.get("refused"):
+        if isinstance(error, CfsError) and error.is_turned_away:
             event, advice = (
                 SHUT_OUT,
                 (

@@ -107,7 +107,7 @@ class Renewal:
         try:
             reply = await self._leader.ask("root.renew", request)
         except DeadlineExceeded as error:
-            if not error.detail.get("refused"):
+            if not error.is_turned_away:
                 raise
             # An older leader does not let in who was away: with what another node lends it does.
             request = msgspec.structs.replace(request, interim=True)

@@ -251,7 +251,7 @@ class ClusterView:
             if self._wanted <= self._map.epoch:
                 return
         if not answered and failure is not None:
-            refused = failure.detail.get("refused")
+            refused = failure.is_turned_away
             cure = "join anew, in an empty directory" if refused else "see that they run"
             raise Unavailable(f"no meta node gave the cluster map: {failure}; {cure}")
 
