@@ -485,7 +485,7 @@ class _Manifest(msgspec.Struct):
 
     def __post_init__(self) -> None:
         if "0" not in self.groups:
-            raise ValueError("it lacks the root group")
+            raise ValueError  # no root group: `read_manifest` says that it is damaged
 
 
 def read_records(place: Objects, names: list[str]) -> Iterator[Records]:
