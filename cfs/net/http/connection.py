@@ -8,9 +8,10 @@ bytes unread takes back what was sent last.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 import trio
@@ -28,6 +29,7 @@ from cfs.net.http.message import (
     refuse_plainly,
 )
 from cfs.net.http.stream import Gone, Stream
+from cfs.net.tasks import run_all
 
 IDLE_S = 75.0
 """More than the minute of most balancers: whoever sends requests is to end a connection."""
@@ -138,7 +140,8 @@ class Connection:
         close = asked.close or self.closing or (unread and not skips)
         cut = "the connection ended"
         try:
-            await self._send(response, asked, close=close)
+            send = partial(self._send, response, asked, close=close)
+            await (send() if response.work is None else _together(send, response.work))
             cut = ""
         except Gone:
             raise
@@ -243,3 +246,8 @@ class Connection:
             "http_request", service=self._manner.name, id=request_id, method=method, path=path,
             status=status, ms=round(seconds * 1000, 1), peer=self._peer, **more,
         )  # fmt: skip
+
+
+async def _together(*steps: Callable[[], Awaitable[None]]) -> None:
+    """Run each to its end, also when another fails."""
+    await run_all(lambda step: step(), steps)

@@ -71,6 +71,8 @@ class Response:
     headers: Mapping[str, str] = field(default_factory=dict)
     body: Buffer | Pieces = b""
     length: int | None = None
+    work: Callable[[], Awaitable[None]] | None = None
+    """Runs while the body is sent, and to its end even if the peer leaves."""
 
 
 Answer = Callable[[Request], Awaitable[Response]]

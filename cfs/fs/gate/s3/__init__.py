@@ -12,6 +12,7 @@ measured    what is counted of them
 policy      what bucket policies say; `policy_conditions`
 lifecycle   rules for what goes by itself; `expiry` keeps them
 errors      S3's codes, and what of ours is which
+answers     refusals, and answers that take long
 documents   XML
 scalars     numbers and dates in what clients send
 wildcards   patterns with `*` and `?`

@@ -6,18 +6,16 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
-import structlog
-
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3.access import AccessTable
 from cfs.fs.gate.s3.access_lists import AccessLists
-from cfs.fs.gate.s3.ask import XML, Ask, taken_apart
+from cfs.fs.gate.s3.answers import failure, refusal
+from cfs.fs.gate.s3.ask import Ask, taken_apart
 from cfs.fs.gate.s3.bucket_operations import BucketOperations
 from cfs.fs.gate.s3.buckets import Buckets
 from cfs.fs.gate.s3.cors import granted
-from cfs.fs.gate.s3.documents import error_document
-from cfs.fs.gate.s3.errors import S3Error, by_http_status, translated
+from cfs.fs.gate.s3.errors import S3Error, by_http_status
 from cfs.fs.gate.s3.expiry import Expiry
 from cfs.fs.gate.s3.fixed import FixedAnswers
 from cfs.fs.gate.s3.form_operations import Check, FormOperations
@@ -40,8 +38,6 @@ from cfs.net.ports import Entropy, Threads, WallClock
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """What can be the name of a header."""
-
-_LOG = structlog.get_logger()
 
 
 class Gateway:
@@ -81,10 +77,7 @@ class Gateway:
         try:
             response = await self._carried_out(request)
         except CfsError as error:
-            said = translated(error)
-            if said.name == "InternalError":
-                _LOG.error("s3_request_failed", id=request.id, error=str(error))
-            response = _refusal(said, request.path, request.id)
+            response = failure(error, request)
         more = {"x-amz-request-id": request.id}
         if "origin" in request.headers and request.method != "OPTIONS":
             with suppress(CfsError):
@@ -152,7 +145,7 @@ class Gateway:
 
 def refuse(status: int, reason: str, request_id: str) -> Response:
     """Word what the HTTP service refuses by itself."""
-    return _refusal(by_http_status(status, reason), "", request_id)
+    return refusal(by_http_status(status, reason), "", request_id)
 
 
 def _in_lines(headers: Mapping[str, str]) -> dict[str, str]:
@@ -162,9 +155,3 @@ def _in_lines(headers: Mapping[str, str]) -> dict[str, str]:
         for name, value in headers.items()
         if _TOKEN.fullmatch(name)
     }
-
-
-def _refusal(error: S3Error, path: str, request_id: str) -> Response:
-    elements = [("Code", error.name), ("Message", str(error)), *error.more.items()]
-    body = error_document([*elements, ("Resource", path), ("RequestId", request_id)])
-    return Response(status=error.status, headers=XML | error.headers, body=body)

@@ -6,11 +6,12 @@ from urllib.parse import quote
 
 from cfs.core.errors import FsError
 from cfs.fs.gate.s3 import digests
-from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, Ask, xml
+from cfs.fs.gate.s3.answers import slow_answer
+from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, XML, Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations, encoding_of, folding
 from cfs.fs.gate.s3.checksum_join import joined_etag
 from cfs.fs.gate.s3.conditions import xml_date
-from cfs.fs.gate.s3.documents import Content, Tree, parse
+from cfs.fs.gate.s3.documents import Content, Tree, document, parse
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX, folded
 from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, read_notes, size_of
@@ -99,39 +100,39 @@ class UploadOperations:
         bucket = await self._buckets.open(ask, writes=True)
         try:
             upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
-        except S3Error:
-            notes = await self._done_before(bucket, ask, wanted)
-            if notes is None:
-                raise
-        else:
-            name = digests.PREFIX + upload.record.algorithm
-            try:
-                stored = await self._uploads.complete(
-                    bucket, upload, wanted, ask.headers, ask.headers.get(name, "")
-                )
-                notes = stored.notes
-            except (FsError, S3Error) as error:
-                if isinstance(error, S3Error) and error.name not in _GONE:
-                    raise
-                notes = await self._done_before(bucket, ask, wanted)  # at this very moment
-                if notes is None:
-                    raise
-        said: list[tuple[str, Content]] = [
-            ("Location", f"/{ask.bucket}/{quote(ask.key)}"), ("Bucket", ask.bucket),
-            ("Key", _text(ask.key)), ("ETag", f'"{notes.etag}"'), *checksum_elements(notes),
-        ]  # fmt: skip
-        answer = xml("CompleteMultipartUploadResult", said)
-        answer.headers = {**answer.headers, **version_header(notes)}
-        return answer
+            expected = ask.headers.get(digests.PREFIX + upload.record.algorithm, "")
+            join = await self._uploads.plan(bucket, upload, wanted, expected)
+        except (FsError, S3Error) as error:
+            notes = await self._done_before(bucket, ask, wanted, error)
+            return Response(headers=XML | version_header(notes), body=_completed(ask, notes))
 
-    async def _done_before(self, bucket: Bucket, ask: Ask, wanted: list[Wanted]) -> Notes | None:
-        """Give what is noted of the object if it is of just these parts."""
+        async def joined() -> Notes:
+            try:
+                return (await self._uploads.complete(bucket, join, ask.headers)).notes
+            except (FsError, S3Error) as error:  # another request may end it at this very moment
+                return await self._done_before(bucket, ask, wanted, error)
+
+        async def result() -> bytes:
+            return _completed(ask, await joined())
+
+        if join.is_slow:
+            return slow_answer(ask.request, version_header(join.notes), result)
+        notes = await joined()
+        return Response(headers=XML | version_header(notes), body=_completed(ask, notes))
+
+    async def _done_before(
+        self, bucket: Bucket, ask: Ask, wanted: list[Wanted], error: FsError | S3Error
+    ) -> Notes:
+        """Give what is noted of the object if the upload became that; else raise `error`."""
+        if isinstance(error, S3Error) and error.name not in _GONE:
+            raise error
         found = await self._objects.tree.look(bucket, ask.key)
         if found is None:
-            return None
+            raise error
         notes = await read_notes(self._objects.files, found.attr)
-        etags = [part.etag.strip('"') for part in wanted]
-        return notes if notes.parts and notes.etag == joined_etag(etags) else None
+        if not notes.parts or notes.etag != joined_etag([part.etag.strip('"') for part in wanted]):
+            raise error
+        return notes
 
     async def abort(self, ask: Ask) -> Response:
         """`AbortMultipartUpload`."""
@@ -236,6 +237,14 @@ def _page(
         else:
             uploads.append(upload)
     return uploads, common, False
+
+
+def _completed(ask: Ask, notes: Notes) -> bytes:
+    said: list[tuple[str, Content]] = [
+        ("Location", f"/{ask.bucket}/{quote(ask.key)}"), ("Bucket", ask.bucket),
+        ("Key", _text(ask.key)), ("ETag", f'"{notes.etag}"'), *checksum_elements(notes),
+    ]  # fmt: skip
+    return document("CompleteMultipartUploadResult", said)
 
 
 def _wanted(part: Tree) -> Wanted:

@@ -38,6 +38,9 @@ XATTR = b"user.s3.upload"
 PART_BYTES_MIN = 5 << 20
 """Of all parts but the last."""
 ID_CHARACTERS = 32
+QUICK_PARTS_MAX = 1000
+QUICK_BYTES_MAX = 16 << 30
+"""Either is joined within some ten seconds."""
 AT_ONCE = 64
 
 
@@ -83,6 +86,20 @@ class Wanted(NamedTuple):
 
 
 _DECODER = msgspec.json.Decoder(Record)
+
+
+class Join(NamedTuple):
+    """The parts that are to become an object, what is noted of it, and where it is to be."""
+
+    upload: Upload
+    parts: list[Part]
+    notes: Notes
+    find: FindSpot
+
+    @property
+    def is_slow(self) -> bool:
+        """Tell whether joining may take longer than a client waits."""
+        return len(self.parts) > QUICK_PARTS_MAX or sum(self.notes.parts) > QUICK_BYTES_MAX
 
 
 class Uploads:
@@ -169,11 +186,10 @@ class Uploads:
 
     # --- ending
 
-    async def complete(
-        self, bucket: Bucket, upload: Upload, wanted: list[Wanted], conditions: Mapping[str, str],
-        expected: str = "",
-    ) -> Stored:  # fmt: skip
-        """Join parts to an object; then the upload is over. Raises S3Error.
+    async def plan(
+        self, bucket: Bucket, upload: Upload, wanted: list[Wanted], expected: str = ""
+    ) -> Join:
+        """Choose and check the parts of the object. Raises S3Error.
 
         `expected`: the checksum that the whole is to have, in base64.
         """
@@ -182,19 +198,22 @@ class Uploads:
         name = upload.record.algorithm
         if expected and name and notes.checksum.get(name, expected) != expected:
             raise S3Error("BadDigest", f"the parts do not give the {name.upper()} that is expected")
+        return Join(upload, parts, notes, await self._versions.begin(bucket, upload.key, notes))
+
+    async def complete(self, bucket: Bucket, join: Join, conditions: Mapping[str, str]) -> Stored:
+        """Join parts to an object; then the upload is over. Raises S3Error."""
 
         async def fill(handle: int) -> Notes:
             at = 0
-            for part in parts:
+            for part in join.parts:
                 found = Found(Place(0, b""), part.attr, (), aside=True)
                 owner = Bucket(bucket.name, bucket.ino, ITSELF)
                 await copy_span(self._files, found, owner, handle, at, Span(0, part.attr.size))
                 at += part.attr.size
-            return notes
+            return join.notes
 
-        find = await self._versions.begin(bucket, upload.key, notes)
-        stored = await self._writer.put_filled(find, fill, conditions)
-        await self.remove(bucket, upload)
+        stored = await self._writer.put_filled(join.find, fill, conditions)
+        await self.remove(bucket, join.upload)
         return stored
 
     def _notes(self, record: Record, parts: list[Part]) -> Notes:

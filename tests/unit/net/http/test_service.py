@@ -12,7 +12,7 @@ import trio
 from cfs.core.errors import Unavailable
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.http import connection, stream
-from cfs.net.http.message import BadRequest, Response
+from cfs.net.http.message import BadRequest, Pieces, Request, Response
 from cfs.net.http.service import Service
 
 HOST = "127.0.0.1"
@@ -75,6 +75,38 @@ def exchange(port, data, *, finish=True):
         if finish:
             sock.shutdown(socket.SHUT_WR)
         return b"".join(iter(lambda: sock.recv(65536), b""))
+
+
+def test_the_work_of_an_answer_outlasts_its_peer() -> None:
+    async def main() -> None:
+        left, done = trio.Event(), trio.Event()
+
+        async def endless() -> Pieces:
+            try:
+                while True:
+                    yield bytes(1 << 16)
+            finally:
+                left.set()
+
+        async def work() -> None:
+            await left.wait()
+            await trio.lowlevel.checkpoint()
+            done.set()
+
+        async def answer(_request: Request) -> Response:
+            return Response(body=endless(), work=work)
+
+        with trio.fail_after(20):
+            async with trio.open_nursery() as nursery:
+                service = Service(answer, name="test")
+                await nursery.start(service.run, HOST, 0)
+                async with await trio.open_tcp_stream(HOST, service.addresses[0][1]) as peer:
+                    await peer.send_all(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+                    assert (await peer.receive_some(12)) == b"HTTP/1.1 200"
+                await done.wait()
+                nursery.cancel_scope.cancel()
+
+    trio.run(main)
 
 
 def test_requests_of_one_connection_are_answered_in_turn():

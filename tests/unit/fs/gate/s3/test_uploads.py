@@ -6,9 +6,12 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import trio
 from boto3.s3.transfer import TransferConfig
+from botocore.exceptions import ClientError
 
-from cfs.fs.gate.s3 import checksum_join, digests
+from cfs.fs.gate.s3 import answers, checksum_join, digests, uploads
+from tests.unit.fs.gate.s3.served import Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
 MIB = 1 << 20
@@ -30,6 +33,30 @@ def send(s3, upload, bodies=BODIES, **more):
 
 def complete(s3, upload, parts, **more):
     return s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **more)
+
+
+def test_a_slow_join_keeps_its_client_waiting(
+    served: Served, bucket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s3, hasty = served.client(), served.client(read_timeout=1)
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    first, second = begin(s3, bucket), begin(s3, bucket)
+    parts = send(s3, first, [b"one"]), send(s3, second, [b"two"])
+    copy_span = uploads.copy_span
+
+    async def slowly(*arguments):
+        await trio.sleep(1.5)
+        await copy_span(*arguments)
+
+    monkeypatch.setattr(uploads, "copy_span", slowly)
+    monkeypatch.setattr(uploads, "QUICK_PARTS_MAX", 0)
+    monkeypatch.setattr(answers, "BLANK_S", 0.05)
+    done = complete(hasty, first, parts[0])
+    with pytest.raises(ClientError, match="PreconditionFailed"):
+        complete(s3, second, parts[1], IfNoneMatch="*")
+    got = s3.get_object(Bucket=bucket, Key="whole")
+    assert (got["Body"].read(), got["ETag"]) == (b"one", done["ETag"])
+    assert got["VersionId"] == done["VersionId"]
 
 
 def test_parts_become_one_object(s3, served, bucket):
