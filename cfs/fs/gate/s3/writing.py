@@ -37,6 +37,8 @@ SMALL_BYTES = 1 << 20
 PIECE_BYTES = 1 << 20
 CHECK_BYTES = 4 << 20
 """Handed to the thread of digests at once."""
+DUE_MAX = 2048
+"""Or so many pieces: each takes 500 bytes, and a chunk may have one."""
 OBJECT_BYTES_MAX = 5 << 40
 MODE = 0o666
 
@@ -227,7 +229,8 @@ class Writer:
             while count := await _fill(payload, landing.room):
                 room = landing.room[:count]
                 kept = landing.keep(count)
-                if kept is None or offset + count - checked_to >= CHECK_BYTES:
+                is_much = offset + count - checked_to >= CHECK_BYTES or len(payload.due) >= DUE_MAX
+                if kept is None or is_much:
                     await checked.wait()
                     checked, checked_to = trio.Event(), offset + count
                     tasks.start_soon(check, payload.take_due(), checked)
@@ -244,10 +247,12 @@ class Writer:
 
 
 async def _fill(payload: Payload, room: memoryview) -> int:
-    """Read until there is no room or nothing more; give how much."""
+    """Read until there is no room, nothing more, or much is due; give how much."""
     size = 0
     while size < len(room) and (count := await payload.receive_into(room[size:])):
         size += count
+        if len(payload.due) >= DUE_MAX:
+            break
     return size
 
 

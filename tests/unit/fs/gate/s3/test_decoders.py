@@ -25,8 +25,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cfs.core.errors import Corrupt
-from cfs.fs.gate.s3 import notes, uploads
+from cfs.fs.gate.s3 import notes, uploads, writing
 from cfs.fs.gate.s3.documents import parse
+from cfs.fs.gate.s3.payload import carry_out
 from cfs.fs.gate.s3.settings import PREFIX, Settings, read_settings
 from cfs.fs.gate.s3.signature import parse_query, signing_key
 from cfs.net.http import head
@@ -313,6 +314,21 @@ def peak_bytes(client: Client, target: str, headers: dict[str, str], body: bytes
 def test_short_chunks_take_no_memory(client: Client) -> None:
     headers = WRAPPED | {"x-amz-decoded-content-length": "5000", "content-md5": "A" * 22 + "=="}
     assert peak_bytes(client, "?tagging", headers, b"1\r\nx\r\n" * 5000 + b"0\r\n\r\n") < 1 << 20
+
+
+def test_short_chunks_of_a_long_object_are_digested_as_they_come(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    taken: list[int] = []
+    monkeypatch.setattr(writing, "DUE_MAX", 100)
+    monkeypatch.setattr(writing, "carry_out", lambda due: (taken.append(len(due)), carry_out(due)))
+    rest = bytes(writing.SMALL_BYTES)
+    body = b"1\r\nx\r\n" * 1000 + b"%x\r\n%s\r\n0\r\n\r\n" % (len(rest), rest)
+    headers = WRAPPED | {"x-amz-decoded-content-length": str(1000 + len(rest))}
+    whole = b"x" * 1000 + rest
+    etag = client.ask("PUT", "/long", headers, body).headers["etag"]
+    assert etag == f'"{hashlib.md5(whole).hexdigest()}"'
+    assert max(taken) == 100
 
 
 # --- documents
