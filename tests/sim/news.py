@@ -11,7 +11,9 @@ a text: the types are those of the copy.
 """
 
 from collections.abc import Callable
-from typing import Annotated, Any, ClassVar
+from functools import reduce
+from operator import or_
+from typing import Annotated, Any, ClassVar, get_args
 
 import msgspec
 
@@ -87,7 +89,8 @@ def _meta(meta, version):
     class SetAttr(meta.SetAttr, frozen=True, array_like=True, kw_only=True):
         label: Annotated[int | None, since(version)] = None
 
-    meta.SetAttr = SetAttr
+    others = (op for op in get_args(meta.ClientOp) if op is not meta.SetAttr)
+    meta.SetAttr, meta.ClientOp = SetAttr, reduce(or_, others, SetAttr)
 
 
 @changes("cfs.core.meta.change")
