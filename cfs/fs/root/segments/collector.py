@@ -111,15 +111,18 @@ class Collector:
 
     async def run(self) -> None:
         """Pass after pass until cancelled; what fails is tried anew from the round's record."""
-        passes = 0
+        passes, sweep_at = 0, 0.0
         while True:
             woken = self._wake.is_set()
             self._wake = trio.Event()
             pause_s = self._period_s
             try:
                 freed = self._freed
-                due = woken or passes % SWEEP_EVERY == 0 or self._sweep.midway
+                is_late = trio.current_time() >= sweep_at  # while all passes free something
+                due = woken or is_late or passes % SWEEP_EVERY == 0 or self._sweep.midway
                 await self.collect(sweep=due)
+                if due:
+                    sweep_at = trio.current_time() + SWEEP_EVERY * self._period_s
                 self._worker.last_error = ""
                 if self._freed > freed:
                     pause_s = MORE_S

@@ -30,6 +30,7 @@ from cfs.core.data.pipeline import Sealed
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.levels import Newer
 from cfs.core.root.nodes import read_settings
+from cfs.core.segment.container import built_length
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.jobs.progress import amount
@@ -236,9 +237,8 @@ class Compactor:
         name, now = seen.segment.segment_id, trio.current_time()
         cost = _on_disks(seen.segment.length, seen.segment.profile)
         form = self._form()
-        if seen.full or (
-            3 * _on_disks(seen.needed, form) > 2 * cost or 8 * _on_disks(seen.live, form) > 7 * cost
-        ):
+        is_needed = seen.full or 3 * _on_disks(seen.needed, form) > 2 * cost
+        if is_needed or not _is_gain(_on_disks(seen.live, form), cost):
             self._noted.pop(name, None)
             return
         noted = self._noted.get(name)
@@ -299,7 +299,7 @@ class Compactor:
         form = self._form()
         if live <= REPLICATE_BYTES_MAX:
             form = Profile(1, form.parity)
-        return 8 * _on_disks(live, form) <= 7 * cost
+        return _is_gain(_on_disks(built_length(0, live), form), cost)
 
     def _thin_due(self) -> list[int]:
         """Choose files that waste much together and have not changed for a while."""
@@ -343,12 +343,17 @@ class Compactor:
         if not chunks:
             return
         refs = await self._relocator.store(chunks, lambda ref: ref.segment not in self._noted)
-        await self._relocator.switch(chunks, refs, lambda segment: chosen[segment].shards)
-        self._free(chunks)
+        # they come in a form that takes more room than foreseen while some disks are full
+        taken = sum(_on_disks(ref.stored, Profile(ref.data, ref.parity)) for ref in refs)
+        if _is_gain(taken, sum(self._noted[name].cost for name in chunks)):
+            await self._relocator.switch(chunks, refs, lambda segment: chosen[segment].shards)
+            self._free(chunks)
+            self._freed += sum(self._noted[name].dead for name in chunks)
+            _LOG.info("compacted", segments=len(chunks), chunks=sum(map(len, chunks.values())))
+        else:
+            self._free({ref.segment for ref in refs})
         for name in chunks:
             self._again(name)
-            self._freed += self._noted[name].dead
-        _LOG.info("compacted", segments=len(chunks), chunks=sum(map(len, chunks.values())))
 
     def _again(self, name: bytes) -> None:
         """Leave a segment alone for longer each time: who came late refers to it, or it is lost."""
@@ -370,6 +375,11 @@ class Compactor:
 def _patience(wait_s: float, tries: int) -> float:
     """Say how long something must have been the same: longer where it was tried in vain."""
     return max(1.0, wait_s) * float(4**tries) if tries else wait_s
+
+
+def _is_gain(after: float, before: float) -> bool:
+    """Tell whether an eighth or more is freed: so nothing is written again and again."""
+    return 8 * after <= 7 * before
 
 
 def _on_disks(length: int, form: Profile) -> float:

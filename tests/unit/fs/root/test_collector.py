@@ -20,7 +20,7 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase
-from cfs.fs.root.segments.collector import GRACE_S, HURRY_S, Collector
+from cfs.fs.root.segments.collector import GRACE_S, HURRY_S, PERIOD_S, SWEEP_EVERY, Collector
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.workers import Worker
 from tests.unit.fs.root.test_service import Cluster
@@ -274,6 +274,22 @@ def test_orphans_on_storage_are_found(tmp_path: Path) -> None:
         b.shards.shards[1].live = {segment(1)}
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {segment(1)}
+
+    run(tmp_path, story)
+
+
+def test_orphans_are_found_while_garbage_never_ends(tmp_path: Path) -> None:
+    async def story(b: Bench) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.collector.run)
+            await trio.sleep(1)
+            b.disks.fill(segment(1))
+            for number in range(2, 2 + 2 * round(SWEEP_EVERY * PERIOD_S)):
+                b.disks.fill(segment(number))
+                b.shards.shards[0].noted.add(segment(number))
+                await trio.sleep(1)
+            assert segment(1) not in b.disks.all()
+            nursery.cancel_scope.cancel()
 
     run(tmp_path, story)
 

@@ -13,7 +13,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from cfs.core.api.cluster import Profile
-from cfs.core.api.meta import Extent, ExtentKind, SetAttr
+from cfs.core.api.meta import Commit, Create, Extent, ExtentKind, SetAttr
 from cfs.core.api.methods import InternalReply
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import Sealed
@@ -28,6 +28,7 @@ from cfs.fs.root.segments.relocator import DataPath, Relocator
 from cfs.fs.root.workers import Worker
 from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
+from tests.unit.core.meta.test_meta_transactions import remote_directory
 
 CHUNK = 50_000
 
@@ -45,6 +46,8 @@ class Cluster:
         self.fail_at = -1
         """Which of the next steps fails; -1: none."""
         self.sequence = 1000
+        self.form = Profile(2, 1)
+        """Of the segments that are written."""
         self.worker = Worker("compactor", "m1")
         self.state = SimpleNamespace(get=lambda _key: None)
         me = cast("Any", self)
@@ -115,8 +118,8 @@ class Cluster:
         name = segment(self.sequence)
         self.segments[name] = whole
         return [
-            ChunkRef(chunk_id=r.chunk_id, segment=name, data=2, parity=1, segment_length=len(whole),
-                     at=r.at, stored=r.stored, raw=r.raw, key_version=1)
+            ChunkRef(chunk_id=r.chunk_id, segment=name, data=self.form.data, parity=1,
+                     segment_length=len(whole), at=r.at, stored=r.stored, raw=r.raw, key_version=1)
             for r in rows
         ]  # fmt: skip
 
@@ -129,7 +132,7 @@ class Cluster:
             extents.append(
                 Extent(
                     offset=offset, length=ref.raw, kind=ExtentKind.CHUNK, chunk_id=ref.chunk_id,
-                    raw=ref.raw, key_version=1, segment=ref.segment, data=2, parity=1,
+                    raw=ref.raw, key_version=1, segment=ref.segment, data=ref.data, parity=1,
                     segment_length=ref.segment_length, at=ref.at, stored=ref.stored,
                 )
             )  # fmt: skip
@@ -198,6 +201,29 @@ def test_a_segment_with_a_quarter_dead_is_good_enough() -> None:
     before = set(cluster.segments)
     run(cluster, 4 * STILL_S)
     assert set(cluster.segments) == before
+
+
+def test_a_segment_that_is_mostly_its_head_is_left_alone() -> None:
+    cluster = Cluster()
+    cluster.form = Profile(1, 1)
+    commit(cluster.world, file(cluster.world), *cluster.written(35))
+    sequence = cluster.sequence
+    run(cluster, 10 * STILL_S)
+    assert cluster.sequence == sequence
+
+
+def test_copies_are_not_written_for_ever_where_full_disks_allow_no_other_form() -> None:
+    cluster = Cluster()
+    cluster.cluster = lambda: SimpleNamespace(profile=Profile(4, 1), shard_count=2)
+    cluster.form = Profile(1, 1)
+    world, (here, there) = cluster.world, cluster.written(2 * CHUNK, 2 * CHUNK)
+    commit(world, file(world), here)
+    far = Create(parent=remote_directory(world), name=b"f", mode=0o100644, uid=0, gid=0, lease=2)
+    world.op(Commit(ino=world.op(far, shard=1)[0].ino, extents=(there,)), shard=1)
+    before, sequence = set(cluster.segments), cluster.sequence
+    run(cluster, 100 * STILL_S)
+    assert set(cluster.segments) == before
+    assert 0 < cluster.sequence - sequence <= 4
 
 
 def test_small_files_whose_neighbours_went_are_packed_anew() -> None:
