@@ -36,6 +36,8 @@ LOOK_S = 3.0
 """How often the daemon is asked how much is left."""
 LAZY_S = 0.5
 """The same after a lazy unmount; a daemon that nobody needs any more notices sooner."""
+BUSY_S = 1.0
+"""A mount is busy for a moment whenever it is asked something: by `df`, or its new daemon."""
 NAMES_MAX = 5
 """Files that a message names."""
 _POLL_S = 0.05
@@ -229,7 +231,7 @@ def _detach(
     mountpoint: Path, point: Path, client: Path | None = None, *, lazily: bool = False
 ) -> None:
     try:
-        detach(str(point), lazily=lazily)
+        _detach_when_free(point, lazily=lazily)
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise Refused(f"{mountpoint} was not unmounted: {error.strerror}") from error
@@ -242,6 +244,17 @@ def _detach(
         raise Refused(
             f"{mountpoint} was not unmounted: programs use it. {_state(said, mountpoint)}"
         ) from error
+
+
+def _detach_when_free(point: Path, *, lazily: bool) -> None:
+    deadline = time.monotonic() + BUSY_S
+    while True:
+        try:
+            return detach(str(point), lazily=lazily)
+        except OSError as error:
+            if error.errno != errno.EBUSY or time.monotonic() > deadline:
+                raise
+        time.sleep(_POLL_S)
 
 
 def _force(mountpoint: Path, point: Path, device: str) -> None:

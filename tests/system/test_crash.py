@@ -133,9 +133,17 @@ def lose_power(cluster, images):
 
 def return_power(cluster, images):
     for image, directory in images:
-        run("umount", directory)
+        unmount(directory)
         attach(image, directory)
     cluster.up()
+
+
+def unmount(directory: Path) -> None:
+    """Unmount the disk of a killed node, whose last thread may still be syncing."""
+    until(
+        lambda: not run("umount", directory, check=False).returncode,
+        seconds=30, what=f"{directory} is busy",
+    )  # fmt: skip
 
 
 def cut_power(directory):
