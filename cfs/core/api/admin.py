@@ -3,7 +3,9 @@
 To add one: its request, answer and row here; its function in a `table`, as that of
 `cfs.fs.root.commands.admin`, whose `OF_BOTH_SITES` lists what a following site refuses; its command
 line as those of `cfs.cli.admin`, by `ask_admin`; then `make man`. A function that changes the
-cluster proposes a command of `cfs.core.root.commands`; a new one of those has a new `LEVEL`.
+cluster proposes a command of `cfs.core.root.commands`; a new one joins `AnyCommand` there and
+`_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and its line in `cfs.core.levels.TABLE`.
+`cfs.fs.root.office` joins all tables.
 
 A request and its answer travel as maps, by the names of their fields (`root.Admin`,
 `root.AdminReply`). A field that comes later has a default. Fields of an answer that its reader does

@@ -43,7 +43,8 @@ To add a record:
 
 1. Its key here; its struct and `Codec` in `records`; its bytes in a golden test.
 2. A command that writes it, with a new `LEVEL`, in `commands` and its union `Command`; it results
-   in `Done`, or in a new member of `results.Result`. Its function in `shard._RUN`.
+   in `Done`, or in a new member of `results.Result`. Its function in `shard._RUN`. A leader
+   proposes it by `LedShard.propose`.
 3. A line for that level in `cfs.core.levels.TABLE`: its number, and what it brings.
 
 A second site gets the kinds of `mirror.SHARED`; snapshots show those of `versions._VERSIONED`. The

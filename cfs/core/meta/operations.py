@@ -8,6 +8,9 @@ of their caches an operation under way makes uncertain, and what its answer must
 3. A row here.
 4. The client sends it by `Session.mutate`, as `cfs.fs.client.attributes` does, if `Router.level()`
    has reached that level: below it the leader has the client come again until its deadline.
+
+One on names in several shards has a case in `cfs.fs.meta.transactions.plan`; one after which the
+leader has work to do, in `cfs.fs.meta.shard.mutation`.
 """
 
 from __future__ import annotations
