@@ -230,5 +230,6 @@ def cause_of(error: BaseException) -> CfsError | None:
     if isinstance(error, BaseExceptionGroup):
         found = [cause_of(inner) for inner in error.exceptions]
         real = [c for c in found if c is not None]
+        real.sort(key=lambda cause: isinstance(cause, Retryable))  # those follow from another
         return real[0] if len(real) == len(found) else None
     return None

@@ -133,12 +133,12 @@ class Host:
                 group.fail_all("the node is stopping")
             self._transfers.close()
             self.writer.stop()
-            if self._failure is None and not self.room.lacks:
+            if self._failure is not None:  # also when a task that met it has cancelled this one
+                raise self._failure
+            if not self.room.lacks:
                 with trio.CancelScope(shield=True):
                     self.writer.write_rest()
                     await self.flush()
-        if self._failure is not None:
-            raise self._failure
 
     def create(self, group: int, voters: tuple[int, ...]) -> Group:
         """Begin a replica, durably; blocks the loop for one sync. No voters: it waits for a leader.

@@ -14,7 +14,7 @@ import structlog.testing
 import trio
 import trio.testing
 
-from cfs.core.errors import NotLeader, Unavailable
+from cfs.core.errors import Corrupt, NotLeader, Unavailable, cause_of
 from cfs.core.raft.message import SnapshotMeta
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -326,6 +326,17 @@ async def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
         await node.ended.wait()
         assert isinstance(node.failure, LogFailed)
         await cluster.propose(b"b=1")
+
+
+@story
+async def test_damage_is_told_though_its_finder_ends_the_node_first(tmp_path: Path) -> None:
+    async with running(tmp_path, count=1) as (cluster, _):
+        leader, node = await cluster.leader(), cluster.nodes[1]
+        told = leader._host.state.damaged(Corrupt("a value fails its checksum"))
+        node.scope.cancel()
+        await node.ended.wait()
+        assert node.failure is not None
+        assert "rebuild-meta" in str(cause_of(ExceptionGroup("", [told, node.failure])))
 
 
 @story
