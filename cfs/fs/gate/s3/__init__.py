@@ -6,6 +6,7 @@ hosts       buckets in the host name
 signature   who sent it: Signature Version 4
 payload     its body, unwrapped and checked
 digests     checksums
+checking    those of long bodies, taken behind the bytes
 form        uploads by HTML forms; `form_policy` says who may send which
 access      keys and buckets as the cluster has them
 measured    what is counted of them

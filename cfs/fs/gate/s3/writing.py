@@ -24,21 +24,17 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.landing import Landing
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gate.s3 import digests, keys
+from cfs.fs.gate.s3.checking import DUE_MAX, Checks
 from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
-from cfs.fs.gate.s3.payload import Payload, carry_out
+from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree
 from cfs.net.ports import Entropy, Threads
-from cfs.net.tasks import open_tasks
 
 SMALL_BYTES = 1 << 20
 """A body up to this length is held in memory."""
 PIECE_BYTES = 1 << 20
-CHECK_BYTES = 4 << 20
-"""Handed to the thread of digests at once."""
-DUE_MAX = 2048
-"""Or so many pieces: each takes 500 bytes, and a chunk may have one."""
 OBJECT_BYTES_MAX = 5 << 40
 MODE = 0o666
 
@@ -61,7 +57,7 @@ class Writer:
     def __init__(self, tree: Tree, threads: Threads, entropy: Entropy) -> None:
         self._tree = tree
         self._files: Files = tree.files
-        self._threads = threads
+        self._checks = Checks(threads)
         self._entropy = entropy
         self._landings: list[Landing] = []
 
@@ -209,39 +205,26 @@ class Writer:
     # --- bodies
 
     async def receive(self, payload: Payload, handle: int) -> None:
-        """Write a body to an open file; checked and durable on return. Raises S3Error.
-
-        Digests are taken in a thread while the next bytes come.
-        """
+        """Write a body to an open file; checked and durable on return. Raises S3Error."""
         limits = self._files.client.limits  # its bound on dirty bytes holds for all bodies together
         landing = self._landings.pop() if self._landings else Landing(
             room_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.landing_spare
         )  # fmt: skip
-        offset = checked_to = 0
-        checked = trio.Event()
-        checked.set()
-
-        async def check(due: list[Callable[[], None]], done: trio.Event) -> None:
-            await self._threads.run(carry_out, due)
-            done.set()
-
-        async with open_tasks() as tasks:
+        offset = 0
+        async with self._checks.of(payload) as check:
             while count := await _fill(payload, landing.room):
                 room = landing.room[:count]
                 kept = landing.keep(count)
-                is_much = offset + count - checked_to >= CHECK_BYTES or len(payload.due) >= DUE_MAX
-                if kept is None or is_much:
-                    await checked.wait()
-                    checked, checked_to = trio.Event(), offset + count
-                    tasks.start_soon(check, payload.take_due(), checked)
-                if kept is None:
-                    await checked.wait()  # the next bytes come to the same place
                 await self._files.write(handle, offset, kept or bytes(room))
+                if kept is None:
+                    await check.caught_up()  # the next bytes come to the same place
+                else:
+                    await check.keep_near()
                 offset += count
                 if offset > OBJECT_BYTES_MAX:
                     raise _too_large()
-        await self._threads.run(payload.finish)
-        await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
+            check.hand_on()
+            await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
         landing.trim()
         self._landings.append(landing)
 

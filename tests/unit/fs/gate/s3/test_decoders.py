@@ -25,7 +25,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from cfs.core.errors import Corrupt
-from cfs.fs.gate.s3 import notes, uploads, writing
+from cfs.fs.gate.s3 import checking, notes, uploads, writing
 from cfs.fs.gate.s3.documents import parse
 from cfs.fs.gate.s3.payload import carry_out
 from cfs.fs.gate.s3.settings import PREFIX, Settings, read_settings
@@ -321,7 +321,8 @@ def test_short_chunks_of_a_long_object_are_digested_as_they_come(
 ) -> None:
     taken: list[int] = []
     monkeypatch.setattr(writing, "DUE_MAX", 100)
-    monkeypatch.setattr(writing, "carry_out", lambda due: (taken.append(len(due)), carry_out(due)))
+    monkeypatch.setattr(checking, "DUE_MAX", 100)
+    monkeypatch.setattr(checking, "carry_out", lambda due: (taken.append(len(due)), carry_out(due)))
     rest = bytes(writing.SMALL_BYTES)
     body = b"1\r\nx\r\n" * 1000 + b"%x\r\n%s\r\n0\r\n\r\n" % (len(rest), rest)
     headers = WRAPPED | {"x-amz-decoded-content-length": str(1000 + len(rest))}
