@@ -58,18 +58,30 @@ def name_of(path: Path) -> str:
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 
 
-def imported(node: ast.AST) -> set[str]:
-    """Give what may be modules that it imports, inside functions too; not for types alone."""
-    if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+def imported(node: ast.AST, *, types: bool) -> set[str]:
+    """Give what may be modules that it imports, inside functions too; `types`: for those alone."""
+    if not types and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
         return set()
     if isinstance(node, ast.ImportFrom):
         return {str(node.module), *(f"{node.module}.{one.name}" for one in node.names)}
-    return {name for child in ast.iter_child_nodes(node) for name in imported(child)}
+    return {name for child in ast.iter_child_nodes(node) for name in imported(child, types=types)}
 
 
-def test_imports_have_no_circle() -> None:
-    graph = {name_of(path): imported(ast.parse(path.read_text())) for path in MODULES}
+PARTS = {
+    "cfs.core.meta.draft": ("ledger", "quota", "versions"),
+    "cfs.fs.client.buffers.file": ("inode",),
+    "cfs.fs.meta.replicas.host": ("group", "transfer"),
+    "cfs.net.peer": ("handlers", "serving"),
+}
+"""Types that hold each other: the modules on the right name the left one's class in annotations."""
+
+
+@pytest.mark.parametrize("types", [False, True])
+def test_imports_have_no_circle(*, types: bool) -> None:
+    graph = {name_of(path): imported(ast.parse(path.read_text()), types=types) for path in MODULES}
     assert "cfs.cli.overview" in graph["cfs.cli.status"]
+    for name, imports in graph.items() if types else ():
+        imports -= {whole for whole, parts in PARTS.items() if name.rpartition(".")[2] in parts}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names one
 
 

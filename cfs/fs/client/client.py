@@ -25,7 +25,6 @@ from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inodes
-from cfs.fs.client.inodes.siblings import Siblings
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.landing import Landing
 from cfs.fs.client.leases.delegation import Delegations
@@ -123,8 +122,6 @@ class Client:
         self.locks = LockTable(
             session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits
         )
-        self.siblings = Siblings(self)
-        self.ownership.begun = self.siblings.take
         self.nursery: trio.Nursery | None = None
         self.on_expired: list[Callable[[int], None]] = []
         """Told of every shard whose leader gave the session's leases and locks away."""

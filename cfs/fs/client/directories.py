@@ -19,8 +19,8 @@ from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
-from cfs.fs.client.inodes.inode import Name
 from cfs.fs.client.inodes.listing_ahead import ListingAhead
+from cfs.fs.client.inodes.name import Name
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST

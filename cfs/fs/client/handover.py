@@ -42,7 +42,7 @@ class Opened(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Locked(msgspec.Struct, frozen=True, array_like=True):
-    """What one owner has locked of one file; see `lock_table.Owned`."""
+    """What one owner has locked of one file; see `inode.Owned`."""
 
     ino: int
     flock: bool

@@ -29,7 +29,8 @@ from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handles
-from cfs.fs.client.leases.lock_table import Owned, Owner, restoring
+from cfs.fs.client.inodes.inode import Owned, Owner
+from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import PAST
 
 _LOG = structlog.get_logger()

@@ -28,7 +28,7 @@ from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
-from cfs.fs.client.inodes.inode import UNKNOWN_COOKIE, Name
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
 from cfs.fs.client.numbers import PAST, refuse
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH

@@ -14,6 +14,7 @@ from cfs.core.errors import CfsError, NotFound, Retryable
 from cfs.fs.client.buffers.file import File, clip
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
+from cfs.fs.client.inodes.siblings import Siblings
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST
 from cfs.fs.client.past import PastFile
@@ -40,6 +41,8 @@ class Reader:
         self._names = names
         self._handles = handles
         self._past = snapshots.past
+        self._siblings = Siblings(client)
+        client.ownership.begun = self._siblings.take
 
     async def read(self, fh: int, offset: int, length: int) -> bytes:
         """Give up to `length` bytes from `offset`; fewer only at the end of the file."""
@@ -48,7 +51,7 @@ class Reader:
         if file.ino >= PAST:
             return await self._read_past(cast("PastFile", file), offset, length)
         if not offset:
-            self.client.siblings.reading(file)
+            self._siblings.reading(file)
         missing = 0
         while True:
             if file.unclean:
@@ -57,26 +60,16 @@ class Reader:
             tiles, attr = await self.tiles(file, offset, offset + length)
             if file.changes != seen:
                 continue  # what was dirty may be in neither: committed after the shard answered
-            size = file.view(attr).size
-            stop = min(offset + length, size)
-            if stop <= offset:
-                return b""
-            pieces = file.overlay_pieces(offset, stop - offset) if file.unclean else []
-            # the shard may have answered before a size was set there
-            there = stop if file.cut_to is None else min(stop, file.cut_to)
-            reached = _reached(tiles, offset, stop, pieces, there)
+            span = _Span(file, attr, tiles, offset, length)
             try:
-                data = await self._fetch(tiles, offset, reached - offset)
+                data = await self._fetch(tiles, offset, span.stored)
             except NotFound:
                 missing += 1
                 if missing > 1:
                     raise
                 file.tiles_epoch = -1  # packed or compacted meanwhile: ask where the bytes are now
             else:
-                break
-        self._note(handle, attr, offset, stop, size)
-        whole = not pieces and len(data) == stop - offset
-        return data if whole else _joined(data, offset, stop, pieces)
+                return self._answer(handle, attr, span, data)
 
     def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
         """See `read`."""
@@ -85,24 +78,12 @@ class Reader:
         attr = self.client.cache.attr(file.ino)
         if attr is None or file.suspect:
             return None
-        size = file.view(attr).size
-        stop = min(offset + length, size)
-        if stop <= offset:
-            return b""
-        end = min(offset + length, attr.size)
-        tiles = file.known_tiles(offset, end) if end > offset else []
+        tiles = _known_tiles(file, attr, offset, offset + length)
         if tiles is None:
             return None
-        pieces = file.overlay_pieces(offset, stop - offset) if file.unclean else []
-        reached = _reached(tiles, offset, stop, pieces, stop)
-        data: bytes | None = b""
-        if reached > offset:
-            data = self.client.fetches.cached(tiles, offset, reached - offset)
-        if data is None:
-            return None
-        self._note(handle, attr, offset, stop, size)
-        whole = not pieces and len(data) == stop - offset
-        return data if whole else _joined(data, offset, stop, pieces)
+        span = _Span(file, attr, tiles, offset, length)
+        data = self.client.fetches.cached(tiles, offset, span.stored) if span.stored else b""
+        return None if data is None else self._answer(handle, attr, span, data)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
         """Read as `read`; fewer bytes only where the file ends on return.
@@ -141,10 +122,7 @@ class Reader:
         client = self.client
         attr = client.cache.attr(file.ino)
         if attr is not None:
-            end = min(stop, attr.size)
-            if end <= offset:
-                return [], attr
-            known = file.known_tiles(offset, end)
+            known = _known_tiles(file, attr, offset, stop)
             if known is None and await file.inode.arrived():
                 return await self.tiles(file, offset, stop)
             if known is not None:
@@ -192,20 +170,25 @@ class Reader:
         else:
             await client.pin(file.ino, client.deadline())
 
-    # --- what a read leaves behind
+    # --- the end of a read
 
-    def _note(self, handle: Handle, attr: Attr, offset: int, stop: int, size: int) -> None:
-        """Move the access time; bring what follows near for who reads from end to end."""
-        file = handle.file
+    def _answer(self, handle: Handle, attr: Attr, span: _Span, stored: bytes) -> bytes:
+        """Give the bytes of a read; move the access time, and read ahead of a stream."""
+        file, offset, stop = handle.file, span.offset, span.stop
+        if stop <= offset:
+            return b""
         if not handle.flags & os.O_NOATIME:
             self.client.access_times.note(file.inode, attr, file.mtime_ns)
         apart = abs(offset - file.next_offset)
         if not apart or (stop - offset >= STREAM_BYTES_MIN and apart <= file.window // 2):
-            stop = max(stop, file.next_offset)
-            self._read_ahead(file, stop, size)
-        elif apart > file.window:
-            file.window = 0
-        file.next_offset = stop
+            file.next_offset = max(stop, file.next_offset)
+            self._read_ahead(file, file.next_offset, span.size)
+        else:
+            file.next_offset = stop
+            if apart > file.window:
+                file.window = 0
+        whole = not span.pieces and len(stored) == stop - offset
+        return stored if whole else _joined(stored, offset, stop, span.pieces)
 
     def _read_ahead(self, file: File, reached: int, size: int) -> None:
         limits = self.client.limits
@@ -259,6 +242,31 @@ class Reader:
             self.client.nursery.start_soon(self._prefetch, ahead)
         file.next_offset = stop
         return data if len(data) == stop - offset else _joined(data, offset, stop, [])
+
+
+class _Span:
+    """One read, at the moment at which it takes effect: `[offset, stop)` of a file of `size`."""
+
+    __slots__ = ("offset", "pieces", "size", "stop", "stored")
+
+    def __init__(
+        self, file: File, attr: Attr, tiles: list[Extent], offset: int, length: int
+    ) -> None:
+        self.offset = offset
+        self.size = file.view(attr).size
+        self.stop = stop = max(offset, min(offset + length, self.size))
+        dirty = file.unclean and stop > offset
+        self.pieces: Pieces = file.overlay_pieces(offset, stop - offset) if dirty else []
+        # the shard may have answered before a size was set there
+        there = stop if file.cut_to is None else min(stop, file.cut_to)
+        self.stored = _reached(tiles, offset, stop, self.pieces, there) - offset
+        """How many committed bytes are wanted."""
+
+
+def _known_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent] | None:
+    """Give committed extents over a range from the cache; None: the shard has to be asked."""
+    end = min(stop, attr.size)
+    return file.known_tiles(offset, end) if end > offset else []
 
 
 def _reached(tiles: list[Extent], offset: int, stop: int, pieces: Pieces, there: int) -> int:

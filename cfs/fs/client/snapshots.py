@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
@@ -27,20 +27,28 @@ from cfs.fs.client.numbers import PAST, seen_in, slot_of
 from cfs.fs.client.past import Past
 from cfs.fs.client.trash import TRASH, Trash
 
-if TYPE_CHECKING:
-    from cfs.fs.client.directories import Directories
-    from cfs.fs.client.names import Names
-
 KEEP_S = 86_400.0
 """How long a kernel may keep what a snapshot shows: it asks again when it is looked up anew."""
+
+
+class PresentNames(Protocol):
+    """What is asked of `Names`."""
+
+    async def getattr(self, ino: int) -> Attr: ...
+
+
+class PresentDirectories(Protocol):
+    """What is asked of `Directories`."""
+
+    def pages(self, ino: int, *, plain: bool = False) -> AsyncIterator[list[Listed]]: ...
 
 
 class Snapshots:
     """Snapshots and the trash, as this client sees them."""
 
-    names: Names
+    names: PresentNames
     """The present, in which the ways into snapshots are."""
-    directories: Directories
+    directories: PresentDirectories
 
     def __init__(self, client: Client) -> None:
         self.past = Past(client.router, client.deadline)

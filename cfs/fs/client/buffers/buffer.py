@@ -7,12 +7,9 @@ somebody who copies something large through the same mount does not make others 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import trio
 
-if TYPE_CHECKING:
-    from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.file import File
 
 LITTLE_BYTES = 256 << 10
 SPARE_PART = 16

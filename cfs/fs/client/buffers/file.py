@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -25,13 +25,10 @@ from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
 from cfs.core.errors import CfsError
 from cfs.core.meta import extents
 from cfs.fs.client.buffers.dirty import Dirty
+from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.buffers.turn import Turn
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.landing import Kept
-
-if TYPE_CHECKING:
-    from cfs.fs.client.buffers.journal import Journal
-    from cfs.fs.client.buffers.stream import Stream
 
 TILES_MAX = 16_384
 """Extents kept of one file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -41,6 +38,13 @@ SHORT = 16
 """A random read of a file with too many extents to keep asks for so much less."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
+
+
+class Streaming(Protocol):
+    """A flush that goes on with what is written meanwhile: see `stream`."""
+
+    def wrote(self) -> None:
+        """Hear that more of the file is dirty."""
 
 
 class File:
@@ -113,7 +117,7 @@ class File:
         self.flush_lock = Turn()
         self.in_line = False
         """The commit of `flushing` is in the lane: what is put there now comes after it."""
-        self.stream: Stream | None = None
+        self.stream: Streaming | None = None
         """What takes dirty bytes up as they come, while it does."""
         self.journal: Journal | None = None
         self.synced_epoch = -1

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import errno
 import math
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -38,15 +37,13 @@ from cfs.core.api.quota import (
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.meta import change, quota
+from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.space import Totals
+from cfs.fs.client.inodes.cache import Cache
+from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.shards.router import Router
+from cfs.fs.client.shards.session import Session
 from cfs.net.tasks import open_tasks
-
-if TYPE_CHECKING:
-    from cfs.fs.client.buffers.file import File
-    from cfs.fs.client.buffers.space import Totals
-    from cfs.fs.client.inodes.cache import Cache
-    from cfs.fs.client.leases.fences import Fences
-    from cfs.fs.client.shards.router import Router
-    from cfs.fs.client.shards.session import Session
 
 _LOG = structlog.get_logger()
 

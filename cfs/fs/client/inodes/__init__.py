@@ -1,6 +1,7 @@
 """What is known of inodes, and how this client comes to know it before it is asked.
 
 inode       all that is known of one inode, and the table of all inodes
+name        an entry of a directory
 cache       learning attributes and directory entries, valid under a lease only
 xattr_names which extended attributes inodes have, for many at once
 access_times  when inodes were read here

@@ -24,7 +24,8 @@ import msgspec
 from cfs.core.api.meta import Attr, Entry, Held, Lease
 from cfs.core.meta import keys
 from cfs.core.meta.name_filter import NameFilter
-from cfs.fs.client.inodes.inode import COOKIE, UNKNOWN_COOKIE, UNREAD_NS, Inode, Inodes, Name
+from cfs.fs.client.inodes.inode import UNREAD_NS, Inode, Inodes
+from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, Name
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.underway import Touched, Underway, touched_by

@@ -14,27 +14,23 @@ import stat
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable
-from operator import attrgetter
 from typing import TYPE_CHECKING
 
-import msgspec
 import trio
 
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta.name_filter import NameFilter
+from cfs.core.meta.records import Range
+from cfs.fs.client.buffers.turn import Turn
+from cfs.fs.client.inodes.name import COOKIE, Name
+from cfs.fs.client.leases.following import Following
+from cfs.fs.client.shards.lane import Waiting
 
 if TYPE_CHECKING:
     from cfs.fs.client.buffers.file import File
-    from cfs.fs.client.buffers.turn import Turn
-    from cfs.fs.client.leases.entry_leases import Stride
-    from cfs.fs.client.leases.following import Following
-    from cfs.fs.client.leases.lock_table import Owned, Owner
-    from cfs.fs.client.shards.lane import Waiting
 
-COOKIE = attrgetter("cookie")
 _WRITE = int(Lease.WRITE)
-UNKNOWN_COOKIE = 0
 UNREAD_NS = -(1 << 63)
 """The access time of what was not read here: before every time that can be set."""
 
@@ -42,15 +38,8 @@ NO_PAUSE = -math.inf, 0.0
 XATTR_CACHED_MAX = 4096
 """Longer values of extended attributes are asked for each time."""
 
-
-class Name(msgspec.Struct, frozen=True, gc=False):
-    """What a directory says of a name; `ino` 0: absent."""
-
-    name: bytes
-    ino: int
-    kind: int
-    cookie: int
-    at: int
+Owner = tuple[bool, int]
+"""Flock or not, and the kernel's number."""
 
 
 class Inode:
@@ -172,6 +161,39 @@ class Inode:
                 self.listing = None
             else:
                 del listing[index]
+
+
+class Owned:
+    """What one owner has locked of one file."""
+
+    __slots__ = ("busy", "fhs", "ranges", "told", "unsure")
+
+    def __init__(self) -> None:
+        self.ranges: tuple[Range, ...] = ()
+        self.told: tuple[Range, ...] = ()
+        """What the shard has on record, once all that is in line is applied."""
+        self.fhs: set[int] = set()
+        """Open files through which it was locked, as far as they were named."""
+        self.busy = 0
+        """Requests under way."""
+        self.unsure = False
+        """An interrupted lock was undone, unseen: unlock it all once more at the end."""
+
+
+class Stride:
+    """How the leases on entries of a directory were taken one after another."""
+
+    __slots__ = ("ask", "guess", "last", "taken", "version")
+
+    def __init__(self, first: Name, taken: int) -> None:
+        self.taken = taken
+        self.last = first
+        self.guess: Name | None = None
+        """What was to be next: gone or changed by the time another lease is asked for."""
+        self.version = 0
+        """Of its attributes when its lease was taken."""
+        self.ask = False
+        """Ask the shard what follows, as what is known here did not tell."""
 
 
 class Inodes(OrderedDict[int, Inode]):

@@ -8,15 +8,11 @@ leases back for it only when a dozen directories were listed in a row.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from cfs.core.errors import CfsError
+from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.directory_reader import worth_listing
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.inodes.walks import AHEAD_MIN, Walks
-
-if TYPE_CHECKING:
-    from cfs.fs.client.client import Client
 
 
 class ListingAhead:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import stat
 from collections import OrderedDict
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -23,11 +22,9 @@ from cfs.core.api.meta import Extent, Lease
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.file import File
-from cfs.fs.client.inodes.inode import Name
+from cfs.fs.client.client import Client
+from cfs.fs.client.inodes.name import Name
 from cfs.fs.client.inodes.walks import Walks
-
-if TYPE_CHECKING:
-    from cfs.fs.client.client import Client
 
 LENGTH = 128 << 10
 """What is wanted of each file from its start: the kernel's first read."""

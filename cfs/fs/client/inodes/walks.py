@@ -8,7 +8,7 @@ from collections import OrderedDict
 import msgspec
 
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.inodes.inode import Name
+from cfs.fs.client.inodes.name import Name
 
 AHEAD_MIN = 8
 AHEAD_MAX = 64

@@ -20,7 +20,8 @@ from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.directory_reader import PAGE_ENTRIES, DirectoryReader
-from cfs.fs.client.inodes.inode import Inode, Name
+from cfs.fs.client.inodes.inode import Inode, Stride
+from cfs.fs.client.inodes.name import Name
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.following import Following, place_of
 from cfs.fs.client.shards.session import Session
@@ -35,22 +36,6 @@ WRONG = 4
 """After a wrong guess of what comes next, so many are taken one by one."""
 KNOWN_MAX = 8_192
 """In larger directories no inode's name is looked for."""
-
-
-class Stride:
-    """How the leases on entries of a directory were taken one after another."""
-
-    __slots__ = ("ask", "guess", "last", "taken", "version")
-
-    def __init__(self, first: Name, taken: int) -> None:
-        self.taken = taken
-        self.last = first
-        self.guess: Name | None = None
-        """What was to be next: gone or changed by the time another lease is asked for."""
-        self.version = 0
-        """Of its attributes when its lease was taken."""
-        self.ask = False
-        """Ask the shard what follows, as what is known here did not tell."""
 
 
 class EntryLeases:

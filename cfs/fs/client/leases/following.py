@@ -13,7 +13,7 @@ from collections.abc import Callable
 from operator import attrgetter, itemgetter
 
 from cfs.core.meta import keys
-from cfs.fs.client.inodes.inode import UNKNOWN_COOKIE, Name
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
 
 NAMES_A_MISS = 2_048
 """Sorting so many names costs about as much as asking the shard for one inode: 1.5 ms."""

@@ -30,7 +30,8 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.inodes.inode import UNKNOWN_COOKIE, UNREAD_NS, XATTR_CACHED_MAX, Inode, Name
+from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX, Inode
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.fences import Fences

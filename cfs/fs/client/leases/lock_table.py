@@ -28,6 +28,7 @@ from cfs.core.meta.file_locks import FILE_RANGES_MAX, RANGES_MAX, set_range
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
+from cfs.fs.client.inodes.inode import Owned, Owner
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.pauses import begin_pause, is_paused
 from cfs.fs.client.limits import Limits
@@ -39,26 +40,6 @@ _NONE = int(LockKind.NONE)
 
 USES_MIN = 4
 """A file that is not written here is claimed when it is locked for the fourth time."""
-
-Owner = tuple[bool, int]
-"""Flock or not, and the kernel's number."""
-
-
-class Owned:
-    """What one owner has locked of one file."""
-
-    __slots__ = ("busy", "fhs", "ranges", "told", "unsure")
-
-    def __init__(self) -> None:
-        self.ranges: tuple[Range, ...] = ()
-        self.told: tuple[Range, ...] = ()
-        """What the shard has on record, once all that is in line is applied."""
-        self.fhs: set[int] = set()
-        """Open files through which it was locked, as far as they were named."""
-        self.busy = 0
-        """Requests under way."""
-        self.unsure = False
-        """An interrupted lock was undone, unseen: unlock it all once more at the end."""
 
 
 class LockTable:

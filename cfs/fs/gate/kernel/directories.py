@@ -17,7 +17,7 @@ from operator import attrgetter
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.inodes.inode import Name
+from cfs.fs.client.inodes.name import Name
 from cfs.fs.client.listing import Listed
 from cfs.fs.gate.kernel import message
 from cfs.fs.gate.kernel.flags import Fopen

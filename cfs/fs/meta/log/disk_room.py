@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import structlog
 import trio
@@ -11,11 +10,9 @@ import trio
 from cfs.core.errors import NoSpace
 from cfs.core.raft.message import Transfer
 from cfs.fs.meta.log.log_writer import LogWriter
+from cfs.fs.meta.replicas.group import Group
 from cfs.fs.meta.state.state import State
 from cfs.net.ports import Threads
-
-if TYPE_CHECKING:
-    from cfs.fs.meta.replicas.group import Group
 
 _LOG = structlog.get_logger()
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import trio
 
@@ -27,13 +27,16 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
 
-if TYPE_CHECKING:
-    from cfs.fs.meta.replicas.group import Group
-
-
 ROOM_S = 1.0
 """Between two looks whether a full disk has room again."""
 _LOCK_S = 0.1
+
+
+class Saver(Protocol):
+    """The replica whose save is written; `done` is given it back."""
+
+    @property
+    def group(self) -> int: ...
 
 
 class _Batch:
@@ -43,7 +46,7 @@ class _Batch:
 
     def __init__(self) -> None:
         self.records: list[Record] = []
-        self.saves: dict[Group, int] = {}
+        self.saves: dict[Saver, int] = {}
         self.waiters: list[trio.Event] = []
 
 
@@ -57,7 +60,7 @@ class LogWriter:
     def __init__(
         self,
         wal: Wal,
-        done: Callable[[Mapping[Group, int], LogFailed | None], None],
+        done: Callable[[Mapping[Any, int], LogFailed | None], None],
         *,
         inline: Threads | None = None,
     ) -> None:
@@ -89,7 +92,7 @@ class LogWriter:
             self._thread = threading.Thread(target=self._work, name="meta-log", daemon=True)
             self._thread.start()
 
-    def save(self, group: Group, save: Save) -> None:
+    def save(self, group: Saver, save: Save) -> None:
         """Put a machine's save into the batch that fills."""
         records = self._filling.records
         number, entries, cut = group.group, save.entries, save.truncate_from

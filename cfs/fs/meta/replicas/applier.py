@@ -13,7 +13,7 @@ which a scrub notices (`examiner`).
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -22,12 +22,10 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.machine import StateMachine
 from cfs.core.raft.membership import decode_config
 from cfs.core.raft.message import Entry, EntryKind
+from cfs.fs.meta.replicas.peers import Outbox
 from cfs.fs.meta.replicas.waiters import Waiters
 from cfs.fs.meta.state.overlay import Changes
-from cfs.fs.meta.state.state import GroupState
-
-if TYPE_CHECKING:
-    from cfs.fs.meta.replicas.host import Host
+from cfs.fs.meta.state.state import GroupState, State
 
 OWN_EVERY = 16
 COMMAND_BYTES_MAX = 32 << 10
@@ -63,11 +61,18 @@ def decode_outcome(data: bytes) -> Outcome:
         raise Malformed(f"no outcome: {error}") from error
 
 
+class Node(Protocol):
+    """What an applier uses of its `Host`."""
+
+    state: State
+    outbox: Outbox
+
+
 class Applier:
     """One replica's."""
 
     def __init__(
-        self, host: Host, state: GroupState, commands: StateMachine, waiters: Waiters
+        self, host: Node, state: GroupState, commands: StateMachine, waiters: Waiters
     ) -> None:
         self.held: list[Entry] = []
         """Committed entries that wait until the state has room."""

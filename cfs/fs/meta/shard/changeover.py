@@ -7,14 +7,14 @@ leader that came in between, and has let clients read, draws it before it shows 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 
 from cfs.core.meta import mirror
-
-if TYPE_CHECKING:
-    from cfs.fs.meta.shard.led import LedShard
+from cfs.fs.meta.leases.leases import LeaseTable
+from cfs.fs.meta.leases.recalls import Recalls
+from cfs.fs.meta.replicas.group import Group
 
 DRAWN_S_MAX = 60.0
 """A root leader that is gone leaves it drawn; the next one draws it anew, or opens it."""
@@ -22,6 +22,14 @@ LOOK_S = 0.1
 NOBODY = 0
 INOS_AT_ONCE = 4096
 STAGED_MAX = 20_000
+
+
+class Led(Protocol):
+    """What a curtain uses of its `LedShard`."""
+
+    group: Group
+    table: LeaseTable
+    recalls: Recalls
 
 
 class Curtain:
@@ -34,7 +42,7 @@ class Curtain:
         self._until = trio.current_time() + DRAWN_S_MAX if drawn else 0.0
         self._opened = trio.Event()
 
-    async def wait(self, led: LedShard) -> None:
+    async def wait(self, led: Led) -> None:
         """Return when readers may go on."""
         while self.drawn:
             with trio.move_on_after(LOOK_S):
@@ -42,7 +50,7 @@ class Curtain:
             if trio.current_time() > self._until and not mirror.showing(led.group.state):
                 self.open()
 
-    async def draw(self, led: LedShard) -> None:
+    async def draw(self, led: Led) -> None:
         """Have readers wait, and call back what they have of what changes next."""
         self.drawn, self._opened = True, trio.Event()
         self._until = trio.current_time() + DRAWN_S_MAX

@@ -13,9 +13,9 @@ A freeze ends by itself after `FREEZE_S_MAX`, and with the leader's term; a mark
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
@@ -25,9 +25,6 @@ from cfs.core.meta import commands, intents, read, results
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
 
-if TYPE_CHECKING:
-    from cfs.fs.meta.shard.led import LedShard
-
 FREEZE_S_MAX = 15.0
 """Of a client's patience of 60 s."""
 LEASES_AT_ONCE = 512
@@ -35,6 +32,12 @@ LOOK_S = 0.01
 HOLD_S = 0.03
 """How long writers wait, at most, for requests before them: a moment is taken every few seconds."""
 HOLD_LOOK_S = 0.001
+
+
+class Term(Protocol):
+    """Runs tasks for as long as this node leads the shard: see `LedShard`."""
+
+    def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool: ...
 
 
 class Freezer:
@@ -91,7 +94,7 @@ class Freezer:
 
     # --- the stages
 
-    async def freeze(self, led: LedShard, epoch: int) -> None:
+    async def freeze(self, led: Term, epoch: int) -> None:
         """Stop the shard for a snapshot. Raises Refused when that takes too long."""
         if self.epoch != epoch:
             self.thaw(self.epoch)
@@ -108,7 +111,7 @@ class Freezer:
             if self.epoch != epoch:
                 raise Refused("clients did not commit in time what they had written; try again")
 
-    async def hold(self, led: LedShard, epoch: int) -> None:
+    async def hold(self, led: Term, epoch: int) -> None:
         """Stop the shard as it is, for a moment. Raises Refused when it does not come to rest."""
         if self.epoch != epoch:
             self.thaw(self.epoch)

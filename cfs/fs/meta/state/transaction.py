@@ -5,17 +5,21 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left, insort
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from sortedcontainers import SortedList
 
+from cfs.core.kv import Reader
 from cfs.fs.meta.state.overlay import Changes, Layer, merged
-
-if TYPE_CHECKING:
-    from cfs.fs.meta.state.state import GroupState
 
 _INSERT_MAX = 32
 """More new keys of a command than this are sorted, not put into their places one by one."""
+
+
+class Base(Reader, Protocol):
+    """The state below a transaction: see `GroupState`."""
+
+    def fold(self, changes: Changes) -> None: ...
 
 
 class Transaction:
@@ -23,7 +27,7 @@ class Transaction:
 
     __slots__ = ("_base", "_changes", "_sorted")
 
-    def __init__(self, base: GroupState) -> None:
+    def __init__(self, base: Base) -> None:
         self._base = base
         self._changes: Changes = {}
         self._sorted: list[bytes] = []

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import stat
 
-from cfs.fs.client.inodes.inode import COOKIE, Inode, Name
+from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.inodes.name import COOKIE, Name
 from cfs.fs.client.leases.following import NAMES_A_MISS, Following
 
 
