@@ -10,7 +10,7 @@ megabytes. Calls are not repeated here: whether that is safe is the caller's to 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import outcome
@@ -23,6 +23,7 @@ from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Handler, Service
 from cfs.net.peer import Peer
 from cfs.net.ports import Told, Transport
+from cfs.net.tasks import try_start
 
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
@@ -158,7 +159,7 @@ class Pool:
             else:
                 told(outcome.Value(answer))
 
-        self._running().start_soon(call)
+        self._spawn(call)
 
     def post(self, node: int, method: str, request: Any, payload: Buffer = b"") -> None:
         """Send one way without waiting; the first ones make the connection.
@@ -210,10 +211,9 @@ class Pool:
 
     # --- connecting ------------------------------------------------------------------------------
 
-    def _running(self) -> trio.Nursery:
-        if self._nursery is None:
+    def _spawn(self, function: Callable[..., Awaitable[None]], *args: object) -> None:
+        if not try_start(self._nursery, function, *args):
             raise Unavailable("the pool is not running")
-        return self._nursery
 
     def _link(self, node: int, bulk: bool) -> _Link:  # noqa: FBT001 - private
         key = (node, bulk)
@@ -239,7 +239,6 @@ class Pool:
         """Begin to connect unless someone does. Raises Unavailable while the node is dead."""
         if link.connecting or (link.peer is not None and link.peer.alive):
             return
-        nursery = self._running()
         address = self._resolve(node)
         if address is None:
             raise Unavailable(f"node {node} is not in the cluster map", node=node)
@@ -247,9 +246,9 @@ class Pool:
             link.address, link.retry_at, link.backoff_s = address, 0.0, BACKOFF_S_MIN
         if trio.current_time() < link.retry_at:
             raise link.unavailable(node)
+        self._spawn(self._keep, node, bulk, link, address)
         link.connecting = True
         link.changed = trio.Event()
-        nursery.start_soon(self._keep, node, bulk, link, address)
 
     async def _keep(self, node: int, bulk: bool, link: _Link, address: tuple[str, int]) -> None:  # noqa: FBT001
         """Make the connection, then run it until it ends."""

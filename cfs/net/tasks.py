@@ -46,6 +46,22 @@ async def run_all(
         raise failures.pop()
 
 
+def try_start(
+    nursery: trio.Nursery | None, function: Callable[..., Awaitable[object]], *args: object
+) -> bool:
+    """Start a task in the nursery of a service, from outside it; False: the service has ended.
+
+    A nursery closes with its last task, a turn of the loop before its owner can forget it.
+    """
+    if nursery is None:
+        return False
+    try:
+        nursery.start_soon(function, *args)
+    except RuntimeError:
+        return False
+    return True
+
+
 @asynccontextmanager
 async def open_tasks() -> AsyncIterator[trio.Nursery]:
     """Give a nursery that raises the one failure that matters, not a group.

@@ -10,7 +10,7 @@ from networld import HOST, World, getxattr, memory_make, running, statfs, tls_ma
 from cfs.core import levels
 from cfs.core.api.store import PutFragment
 from cfs.core.errors import DeadlineExceeded, Refused, Unavailable
-from cfs.net.pool import BACKOFF_S_MAX, CONNECT_LIMIT_S_MAX
+from cfs.net.pool import BACKOFF_S_MAX, CONNECT_LIMIT_S_MAX, Pool
 
 PUT = PutFragment(segment=b"s", index=0, data=1, parity=1, segment_length=1)
 
@@ -278,3 +278,32 @@ def test_disconnect_closes_both(make):
         await until(lambda: not server.peers)
 
     play(make, story)
+
+
+@pytest.mark.parametrize("turns", range(5))
+def test_a_pool_that_is_ending_is_unavailable(turns: int) -> None:
+    """Its nursery closes a turn before it knows; who posts from another task meets every turn."""
+
+    async def main() -> None:
+        pool = Pool(
+            transport=memory_make()("client", "c1"), resolve=lambda _node: (HOST, 1),
+            epoch=lambda: 1, on_epoch=lambda _epoch: None,
+        )  # fmt: skip
+
+        async def post(node: int) -> None:
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            with suppress(Unavailable):
+                pool.post(node, "meta.statfs", None)
+            with suppress(Unavailable):
+                pool.start_call(node, "meta.statfs", None, lambda _: None, timeout_s=1)
+
+        async with trio.open_nursery() as posters, trio.open_nursery() as nursery:
+            await nursery.start(pool.run)
+            for node in range(100):
+                posters.start_soon(post, node)
+            nursery.cancel_scope.cancel()
+        with pytest.raises(Unavailable, match="not running"):
+            pool.post(100, "meta.statfs", None)
+
+    trio.run(main)

@@ -49,6 +49,7 @@ from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe, wipe_orphans
 from cfs.fs.meta.state.state import State
 from cfs.net.ports import Threads
+from cfs.net.tasks import try_start
 
 __all__ = ["Group", "Host", "LogFailed"]
 
@@ -245,8 +246,7 @@ class Host:
 
     def stream(self, group: Group, peer: int) -> None:
         """Send a snapshot, in a task."""
-        if self.nursery is not None:
-            self.nursery.start_soon(self._transfers.send, group, peer)
+        try_start(self.nursery, self._transfers.send, group, peer)
 
     def want_flush(self) -> None:
         """Flush without waiting for the interval."""

@@ -54,6 +54,7 @@ from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_room import Rooms
 from cfs.net.accounts import BOUNDS
 from cfs.net.ports import WallClock
+from cfs.net.tasks import try_start
 
 _LOG = structlog.get_logger()
 _T = TypeVar("_T")
@@ -169,13 +170,7 @@ class LedShard:
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool:
         """Run something that nobody waits for, until this term ends; false: it has ended."""
-        if self._nursery is None:
-            return False
-        try:
-            self._nursery.start_soon(function, *args)
-        except RuntimeError:  # closed, and `run` has not had its turn since
-            return False
-        return True
+        return try_start(self._nursery, function, *args)
 
     async def outliving(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         """Do something to its end, within this term, even if the request it is for is given up.
