@@ -90,7 +90,9 @@ class Machines:
 def _votes_with_all(process: Process) -> bool:
     assert process.host is not None
     groups = process.host.groups
-    return set(groups) == {0, 1} and all(g.config.voters == (1, 2, 3) for g in groups.values())
+    # while voters change, a majority of those before is needed, too
+    configs = {(g.config.voters, g.config.outgoing) for g in groups.values()}
+    return set(groups) == {0, 1} and configs == {((1, 2, 3), ())}
 
 
 async def until(what: Callable[[], bool]) -> None:
