@@ -39,8 +39,7 @@ def rename(draft: Draft, _session: int, op: Rename) -> tuple[Attr, ...]:
     source = require(draft, op.parent, op.name)
     there = find(draft, op.new_parent, op.new_name)
     check_same(source.ino, op.ino, op.name)
-    if op.replaces not in {-1, 0 if there is None else there.ino}:
-        raise FsError(errno.ESTALE, f"{op.new_name!r} is not inode {op.replaces}")
+    check_replaced(op, 0 if there is None else there.ino)
     if there is not None and op.flags & NOREPLACE:
         raise exists(draft, op.new_parent, op.new_name, there.ino, there.kind)
     if op.flags & EXCHANGE:
@@ -52,6 +51,12 @@ def rename(draft: Draft, _session: int, op: Rename) -> tuple[Attr, ...]:
         moved = links.local(draft, source.ino).attr(source.ino)
         return moved, _show(draft, op.parent), _show(draft, op.new_parent)
     return _move(draft, op, source, there, now)
+
+
+def check_replaced(op: Rename, there: int) -> None:
+    """Raise ESTALE when the new name is not the inode that is to be replaced; `there` 0: free."""
+    if op.replaces not in {-1, there}:
+        raise FsError(errno.ESTALE, f"{op.new_name!r} is not inode {op.replaces}")
 
 
 def check_renamed(name: bytes) -> None:

@@ -379,13 +379,18 @@ class Names:
 
     # --- removing, moving
 
-    async def unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
-        """Remove a name that is not a directory; an open file lives on until its last close."""
+    async def unlink(
+        self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
+    ) -> None:
+        """Remove a name that is not a directory; an open file lives on until its last close.
+
+        `ino`: the inode that must have the name; else ESTALE. 0: any.
+        """
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
         refuse(parent)
-        op = meta.Unlink(parent=parent, name=name, caller=caller)
+        op = meta.Unlink(parent=parent, name=name, ino=ino, caller=caller)
         if await self.client.local.unlink(op, self.client.deadline()):
             return
         await self._pin_if_open(parent, name)

@@ -184,6 +184,7 @@ class LocalChanges:
         there = self._require(inode, op.name)
         if there.kind == stat.S_IFDIR:
             raise FsError(errno.EISDIR)
+        namespace.check_same(there.ino, op.ino, op.name)
         return self._remove(lane, inode, there, op, subdirectories=0)
 
     async def rmdir(self, op: meta.Rmdir, deadline: float) -> bool | None:
@@ -298,8 +299,7 @@ class LocalChanges:
         there = self._find(new, op.new_name)
         if there is not None and op.flags & renaming.NOREPLACE:
             raise FsError(errno.EEXIST)
-        if op.replaces not in {-1, 0 if there is None else there.ino}:
-            raise FsError(errno.ESTALE)
+        renaming.check_replaced(op, 0 if there is None else there.ino)
         return source, there
 
     def _replaceable(self, source: Name, there: Name, lane: Lane) -> Inode | None:

@@ -7,6 +7,7 @@ notes that he does so now, and sweeps it; two that do it at once do no harm.
 from __future__ import annotations
 
 import stat
+from contextlib import suppress
 
 import structlog
 import trio
@@ -19,7 +20,7 @@ from cfs.fs.gate.s3.buckets import Buckets
 from cfs.fs.gate.s3.listing import Lister, Wish
 from cfs.fs.gate.s3.notes import read_notes, size_of
 from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule, write_setting
-from cfs.fs.gate.s3.tree import Bucket, Tree, Visitor
+from cfs.fs.gate.s3.tree import Bucket, Found, Tree, Visitor
 from cfs.fs.gate.s3.uploads import Uploads
 from cfs.fs.gate.s3.versions import Versions
 from cfs.net.ports import WallClock
@@ -29,6 +30,10 @@ SWEEP_MS = DAY_MS
 ROOT = Visitor(0, 0, None)
 
 _LOG = structlog.get_logger()
+
+
+class _Young(Exception):
+    """The time of an object is not over."""
 
 
 class Expiry:
@@ -86,6 +91,11 @@ class Expiry:
     async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
         if rule.date_ms > now_ms:
             return 0
+
+        async def check(found: Found) -> None:  # it may be another than was listed
+            if not await self._is_over(found.attr, rule, now_ms):
+                raise _Young
+
         lister, wish = Lister(self._tree), Wish(prefix=rule.prefix.encode(), going_on=True)
         removed = 0
         while True:
@@ -93,10 +103,10 @@ class Expiry:
             for entry in page.entries:
                 if not await self._is_over(entry.attr, rule, now_ms):
                     continue
-                found = await self._tree.look(bucket, entry.key)  # it may be another by now
-                if found is not None and await self._is_over(found.attr, rule, now_ms):
-                    await self._versions.remove(bucket, entry.key)
-                    removed += 1
+                if await self._tree.look(bucket, entry.key) is not None:
+                    with suppress(_Young):
+                        await self._versions.remove(bucket, entry.key, check)
+                        removed += 1
             if not page.last:
                 return removed
             wish = wish._replace(after=page.last)

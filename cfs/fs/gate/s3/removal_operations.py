@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from cfs.core.errors import CfsError
@@ -13,7 +14,7 @@ from cfs.fs.gate.s3.documents import Content, parse
 from cfs.fs.gate.s3.errors import S3Error, translated
 from cfs.fs.gate.s3.notes import read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import Bucket, Tree
+from cfs.fs.gate.s3.tree import Bucket, Found, Tree
 from cfs.fs.gate.s3.versions import Versions
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
@@ -86,25 +87,19 @@ class RemovalOperations:
     async def _removed(self, bucket: Bucket, wanted: Wanted) -> dict[str, str]:
         """Remove an object or a version of it; give the headers that tell what that left."""
         key, version, *match = wanted
-        if any(match):
-            await self._check(bucket, wanted)
+        condition = partial(self._check, wanted) if any(match) else None
+        if version and condition is not None:
+            await self._versions.find(bucket, key, version)
         if version:
-            marker = await self._versions.remove_version(bucket, key, version)
+            marker = await self._versions.remove_version(bucket, key, version, condition)
             told = {"x-amz-version-id": version}
         else:
-            left = await self._versions.remove(bucket, key)
+            left = await self._versions.remove(bucket, key, condition)
             marker, told = bool(left), {"x-amz-version-id": left} if left else {}
         return told | ({"x-amz-delete-marker": "true"} if marker else {})
 
-    async def _check(self, bucket: Bucket, wanted: Wanted) -> None:
+    async def _check(self, wanted: Wanted, found: Found) -> None:
         """Raise PreconditionFailed if what is there is not what is meant."""
-        if wanted.version:
-            found = await self._versions.find(bucket, wanted.key, wanted.version)
-        else:
-            there = await self._tree.look(bucket, wanted.key)
-            if there is None:
-                return
-            found = there
         notes = await read_notes(self._tree.files, found.attr)
         there_is = notes.etag, found.attr.mtime_ns, size_of(found.attr)
         check_removal(wanted.etag, wanted.modified, wanted.size, there_is)

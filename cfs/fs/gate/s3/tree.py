@@ -223,29 +223,31 @@ class Tree:
 
     # --- removing
 
-    async def remove(self, bucket: Bucket, key: bytes) -> None:
-        """Remove an object, if it is there, and directories made for keys that are empty then."""
-        for _ in range(2):  # an older one may lie aside: where a directory stood in its way
-            found = await self.look(bucket, key)
-            if found is None:
-                return
-            await self._remove(bucket, key, found)
+    async def remove_found(self, bucket: Bucket, key: bytes, found: Found) -> bool:
+        """Remove this file of a key and no other; False: it does not have the name any more.
 
-    async def _remove(self, bucket: Bucket, key: bytes, found: Found) -> None:
+        Directories made for keys go with it if they are empty then.
+        """
+        if not found.aside and (hidden := await self._look_aside(bucket, key)) is not None:
+            await self.remove_found(bucket, key, hidden)  # of when a directory stood in its way
         if found.aside:
             await self.check_writable(bucket, key)
         caller = None if found.aside else bucket.visitor.caller
-        remove = self.files.rmdir if stat.S_ISDIR(found.attr.mode) else self.files.unlink
         try:
-            await remove(*found.place, caller=caller)
+            if stat.S_ISDIR(found.attr.mode):
+                await self.files.rmdir(*found.place, caller=caller)
+            else:
+                await self.files.unlink(*found.place, ino=found.attr.ino, caller=caller)
         except FsError as error:
-            if error.errno not in {errno.ENOENT, errno.ENOTEMPTY}:
+            if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.ESTALE, errno.EISDIR}:
                 raise
+            return False
         await self.clear(found.way, ITSELF if found.aside else bucket.visitor)
         if found.aside:
             directories = _parts(key)[:-1]
             way, _ = await self.follow(bucket.ino, directories, bucket.visitor)
             await self.clear(way, bucket.visitor)
+        return True
 
     async def clear(self, way: tuple[Place, ...], visitor: Visitor) -> None:
         """Remove directories that were made for keys and are empty, innermost first."""
@@ -257,6 +259,11 @@ class Tree:
                 await self.files.rmdir(*place, caller=visitor.caller)
             except FsError:
                 return  # somebody uses it
+
+
+def busy() -> S3Error:
+    """Give the error for an object that was another at each of `TRIES` looks."""
+    return S3Error("ServiceUnavailable", "others change this object all the time; try again")
 
 
 def _parts(key: bytes) -> list[bytes]:

@@ -7,13 +7,17 @@ gets its name there before it loses the other, so it is never without one. Ids b
 counted backwards, so that the newest comes first. What a program wrote, and what was put before the
 bucket kept versions, has the id `null`. A removal leaves a marker: an empty version that says so.
 
+Any number of requests may work on one key. Each removes the very file that it looked at, and looks
+again when another has moved or removed that.
+
 Programs on a mount that change a file or remove it leave no version.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterator
+import stat
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -26,13 +30,16 @@ from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, notes_of, read_notes
 from cfs.fs.gate.s3.settings import read_settings
-from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Place, Spot, Tree
+from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, busy
 from cfs.fs.gate.s3.writing import FindSpot, Writer
 from cfs.net.ports import Entropy, WallClock
 
 NULL = "null"
 ENABLED, SUSPENDED = "Enabled", "Suspended"
 _TIME_MAX = (1 << 64) - 1
+
+Condition = Callable[[Found], Awaitable[None]]
+"""Raises unless a file is one that may be removed."""
 
 
 class Version(NamedTuple):
@@ -89,31 +96,40 @@ class Versions:
 
     async def find(self, bucket: Bucket, key: bytes, version: str) -> Found:
         """Find a version of an object. Raises NoSuchVersion."""
-        found = await self._current(bucket, key, version) or await self._older(bucket, key, version)
+        found = await self._look(bucket, key, version)
         if found is None:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
         return found
 
+    async def _look(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
+        """Look where the object is, twice: a version may come back while older ones are listed."""
+        return (
+            await self._current(bucket, key, version)
+            or await self._older(bucket, key, version)
+            or await self._current(bucket, key, version)
+        )
+
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
         found = await self._tree.look(bucket, key)
-        if found is None:
-            return None
-        there = (await read_notes(self._files, found.attr)).id or NULL
-        return found if there == version else None
+        with _unless(errno.ENOENT):
+            if found and ((await read_notes(self._files, found.attr)).id or NULL) == version:
+                return found
+        return None
 
     async def _older(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
         way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
         for name, ino in await self._kept(directory):
             if _id(name) == version:
-                attr = await self._files.getattr(ino)
-                return Found(Place(directory or 0, name), attr, way, aside=True)
+                with _unless(errno.ENOENT):
+                    attr = await self._files.getattr(ino)
+                    return Found(Place(directory or 0, name), attr, way, aside=True)
         return None
 
     async def _kept(self, directory: int | None) -> list[tuple[bytes, int]]:
         """List the versions kept of an object, newest first."""
-        if directory is None:
-            return []
-        found = await self._tree.entries(directory)
+        found = []
+        with _unless(errno.ENOENT):  # it goes with its last version
+            found = [] if directory is None else await self._tree.entries(directory)
         return sorted((name, ino) for name, ino, is_directory in found if not is_directory)
 
     async def newest(self, bucket: Bucket, key: bytes) -> Notes | None:
@@ -150,17 +166,14 @@ class Versions:
 
     # --- removing
 
-    async def remove(self, bucket: Bucket, key: bytes) -> str:
+    async def remove(self, bucket: Bucket, key: bytes, condition: Condition | None = None) -> str:
         """Remove an object; give the id of the marker that it leaves where versions are kept."""
         versioning = (await read_settings(self._files, bucket.ino)).versioning
+        if versioning:
+            await self._tree.check_writable(bucket, key)
+        gone = await self._displace(bucket, key, versioning, condition)
         if not versioning:
-            await self._tree.remove(bucket, key)
             return ""
-        await self._tree.check_writable(bucket, key)
-        found = await self._tree.look(bucket, key)
-        if found is not None:
-            await self._keep(bucket, key, found.attr, versioning)
-        await self._tree.remove(bucket, key)
         version = self.new_id() if versioning == ENABLED else ""
         name = version or f"{self.new_id()[:16]}{NULL}"
 
@@ -170,33 +183,77 @@ class Versions:
 
         marker = Notes(id=version, deleted=True, etag=EMPTY)
         await self._writer.put_bytes(find, b"", marker, {})
+        if gone is not None:
+            await self._hide(bucket, key, gone.attr.ino)
         return version or NULL
 
-    async def remove_version(self, bucket: Bucket, key: bytes, version: str) -> bool:
+    async def _displace(
+        self, bucket: Bucket, key: bytes, versioning: str, condition: Condition | None
+    ) -> Found | None:
+        """Take the object's name away; it stays as an older version where those are kept."""
+        for _ in range(TRIES):
+            found = await self._tree.look(bucket, key)
+            if found is None:
+                return None
+            with _unless(errno.ENOENT):
+                if condition is not None:
+                    await condition(found)
+                if versioning and stat.S_ISREG(found.attr.mode):
+                    await self._keep(bucket, key, found.attr, versioning)
+                removed = await self._tree.remove_found(bucket, key, found)
+                if removed or not (versioning or condition):  # or it was replaced: gone as well
+                    return found
+        raise busy()
+
+    async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
+        """Let a version that came back while a marker was made be an older one again."""
+        found = await self._tree.look(bucket, key)
+        if found is not None and found.attr.ino == ino and stat.S_ISREG(found.attr.mode):
+            with _unless(errno.ENOENT):
+                await self._keep(bucket, key, found.attr, ENABLED)
+                await self._tree.remove_found(bucket, key, found)
+
+    async def remove_version(
+        self, bucket: Bucket, key: bytes, version: str, condition: Condition | None = None
+    ) -> bool:
         """Remove a version for ever; what is newest then is the object. Tell if it was a marker."""
         await self._tree.check_writable(bucket, key)
         marker = False
-        if await self._current(bucket, key, version) is not None:
-            await self._tree.remove(bucket, key)
-        elif (found := await self._older(bucket, key, version)) is not None:
-            marker = (await read_notes(self._files, found.attr)).deleted
-            await self._files.unlink(*found.place)
-        await self._restore(bucket, key)
-        return marker
+        for _ in range(TRIES):  # until it has no name: it has two while it is being replaced
+            found = await self._look(bucket, key, version)
+            if found is None:
+                await self._restore(bucket, key)
+                return marker
+            with _unless(errno.ENOENT):
+                if condition is not None:
+                    await condition(found)
+                marker = (await read_notes(self._files, found.attr)).deleted
+                await self._tree.remove_found(bucket, key, found)
+        raise busy()
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
         """Let the newest version be the object, where there is none and it is no marker."""
-        way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        kept = await self._kept(directory)
-        if directory is not None and kept and await self._tree.look(bucket, key) is None:
-            name, ino = kept[0]
-            if not (await read_notes(self._files, await self._files.getattr(ino))).deleted:
-                spot = await self._tree.place(bucket, key)
-                with _unless(errno.EEXIST):
-                    await self._files.rename(
-                        directory, name, spot.parent, spot.name, RENAME_NOREPLACE
-                    )
-        await self._tree.clear(way, ITSELF)
+        for _ in range(TRIES):
+            way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
+            kept = await self._kept(directory)
+            with _unless(errno.ENOENT):
+                if directory is not None and kept and await self._tree.look(bucket, key) is None:
+                    await self._bring_back(bucket, key, Place(directory, kept[0][0]), kept[0][1])
+                await self._tree.clear(way, ITSELF)
+                return
+        raise busy()
+
+    async def _bring_back(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
+        if not await self._is_marker(ino):
+            spot = await self._tree.place(bucket, key)
+            with _unless(errno.EEXIST):
+                await self._files.rename(*place, spot.parent, spot.name, RENAME_NOREPLACE)
+            kept = await self._kept(place.parent)
+            if kept and kept[0][0] < place.name and await self._is_marker(kept[0][1]):
+                await self._hide(bucket, key, ino)
+
+    async def _is_marker(self, ino: int) -> bool:
+        return (await read_notes(self._files, await self._files.getattr(ino))).deleted
 
     async def _forget(self, bucket: Bucket, key: bytes, version: str) -> None:
         _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)

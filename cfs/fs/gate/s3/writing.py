@@ -29,7 +29,7 @@ from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree
+from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, busy
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -87,7 +87,7 @@ class Writer:
             there = await self._check(spot, conditions)
             with suppress(_Moved):
                 return await self._put_bytes(spot, there, data, notes, conditions)
-        raise _busy()
+        raise busy()
 
     async def _put_bytes(
         self, spot: Spot, there: Attr | None, data: bytes, notes: Notes,
@@ -145,7 +145,7 @@ class Writer:
                     return Stored(attr, notes)
                 spot = await find()
                 there = await self._check(spot, conditions)
-            raise _busy()
+            raise busy()
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
@@ -174,11 +174,11 @@ class Writer:
     ) -> None:
         """Let a file take the place of the object that conditions were held against."""
         must = spot.keep is not None or "if-match" in conditions or "if-none-match" in conditions
-        if spot.keep is not None and there is not None:
-            await spot.keep(there)
         replaces = -1 if not must else 0 if there is None else there.ino
         flags = RENAME_NOREPLACE if must and there is None else 0
         try:
+            if spot.keep is not None and there is not None:
+                await spot.keep(there)
             await self._files.rename(
                 spot.parent, name, spot.parent, spot.name, flags, replaces=replaces,
                 caller=spot.caller,
@@ -267,7 +267,3 @@ def _mode(there: Attr | None) -> int:
 
 def _too_large() -> S3Error:
     return S3Error("EntityTooLarge", f"an object has at most {OBJECT_BYTES_MAX} bytes")
-
-
-def _busy() -> S3Error:
-    return S3Error("ServiceUnavailable", "others change this object all the time; try again")

@@ -20,6 +20,8 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.meta import access, change, quota
 from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, Stay, Step
+from cfs.core.meta.namespace import check_same
+from cfs.core.meta.renaming import check_replaced
 
 NOREPLACE, EXCHANGE = 1, 2
 DEPTH_MAX = 4096
@@ -141,6 +143,7 @@ async def _plan_unlink(space: Namespace, op: meta.Unlink) -> Plan:
     entry = await _found(space, op.parent, op.name)
     if entry.kind == stat.S_IFDIR:
         raise FsError(errno.EISDIR)
+    check_same(entry.ino, op.ino, op.name)
     await _check_removal(space, op, entry.ino)
     made = Plan()
     lost = (op.parent, op.name)
@@ -153,6 +156,7 @@ async def _plan_rmdir(space: Namespace, op: meta.Rmdir) -> Plan:
     entry = await _found(space, op.parent, op.name)
     if entry.kind != stat.S_IFDIR:
         raise FsError(errno.ENOTDIR)
+    check_same(entry.ino, op.ino, op.name)
     await _check_removal(space, op, entry.ino)
     made = Plan()
     made.add(entry.ino, Empty(ino=entry.ino, thrown_from=(op.parent, op.name)))
@@ -181,6 +185,8 @@ async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
 async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
     source = await _found(space, op.parent, op.name)
     target = await space.lookup(op.new_parent, op.new_name)
+    check_same(source.ino, op.ino, op.name)
+    check_replaced(op, target.ino if target else 0)
     if target is not None and op.flags & NOREPLACE:
         raise FsError(errno.EEXIST)
     moves_directory = source.kind == stat.S_IFDIR
@@ -222,6 +228,8 @@ async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
 async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
     one = await _found(space, op.parent, op.name)
     other = await _found(space, op.new_parent, op.new_name)
+    check_same(one.ino, op.ino, op.name)
+    check_replaced(op, other.ino)
     made = Plan()
     if one.ino == other.ino:
         return made

@@ -14,7 +14,7 @@ from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.meta.transactions.coordinator import Transactions, _Space
-from cfs.fs.meta.transactions.plan import NOREPLACE, ancestry, home_of_directory
+from cfs.fs.meta.transactions.plan import EXCHANGE, NOREPLACE, ancestry, home_of_directory, plan
 from tests.unit.fs.meta.test_outliving import hold_finishes
 from tests.unit.fs.meta.test_service import create, run
 
@@ -79,6 +79,29 @@ def test_a_removed_directory_is_not_below_where_it_was():
         with pytest.raises(FsError) as error:
             trio.run(ancestry, Space(), directory, 6)
         assert error.value.errno == says
+
+
+@pytest.mark.parametrize(
+    "op",
+    [
+        meta.Unlink(parent=1, name=b"file", ino=9),
+        meta.Rmdir(parent=1, name=b"directory", ino=9),
+        *(
+            meta.Rename(parent=1, name=b"file", new_parent=2, new_name=b"file", flags=flags, **must)
+            for flags in (0, EXCHANGE)
+            for must in ({"ino": 9}, {"replaces": 9}, {"replaces": 0})
+        ),
+    ],
+)
+def test_a_plan_heeds_which_inode_must_have_a_name(op):
+    class Space:
+        async def lookup(self, parent, name):
+            kind = stat.S_IFREG if name == b"file" else stat.S_IFDIR
+            return SimpleNamespace(ino=parent + 10, kind=kind)
+
+    with pytest.raises(FsError) as error:
+        trio.run(plan, Space(), op, 0)
+    assert error.value.errno == errno.ESTALE
 
 
 def test_a_name_that_was_replaced_meanwhile_is_not_absent():

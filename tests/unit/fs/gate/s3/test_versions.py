@@ -118,3 +118,11 @@ def test_later_pages_show_what_is_there_by_then(s3, bucket, monkeypatch):
             s3.put_object(Bucket=bucket, Key="d", Body=b"newer")
             s3.delete_object(Bucket=bucket, Key="e")
     assert found == [("a", 3), ("b", 3), ("c", 3), ("d", 5)]
+
+
+def test_an_empty_directory_is_removed_where_versions_are_kept(s3, served, bucket) -> None:
+    keep(s3, bucket)
+    served.do(served.files.mkdir, served.do(served.files.walk, f"/{bucket}").ino, b"d", 0o755)
+    assert keys_of(s3, bucket) == ["d/"]
+    s3.delete_object(Bucket=bucket, Key="d/")
+    assert keys_of(s3, bucket) == []

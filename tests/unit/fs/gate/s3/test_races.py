@@ -1,0 +1,141 @@
+"""A removal takes the file that it looked at, whatever other requests do meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+import pytest
+import trio
+
+from cfs.fs.gate.s3.settings import DAY_MS
+from tests.unit.fs.gate.s3.served import Served
+from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gate.s3.test_versions import keep, versions_of
+
+
+@contextmanager
+def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
+    """Let another request run to its end right before the gateway's next such operation."""
+    files, others = served.gateway.expiry._files, [other]
+    plain = getattr(files, operation)
+
+    async def late(*arguments: Any, **more: Any) -> Any:
+        if others:
+            await trio.to_thread.run_sync(others.pop())
+        return await plain(*arguments, **more)
+
+    with mock.patch.object(files, operation, late):
+        yield
+    assert not others
+
+
+def body_of(s3: Any, **where: str) -> bytes:
+    return s3.get_object(**where)["Body"].read()
+
+
+@pytest.fixture
+def here(bucket: str) -> dict[str, str]:
+    return {"Bucket": bucket, "Key": "d/k"}
+
+
+@pytest.fixture
+def three(s3: Any, here: dict[str, str]) -> list[str]:
+    """Ids of the versions of an object, whose bytes are their numbers."""
+    keep(s3, here["Bucket"])
+    return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
+
+
+def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, three) -> None:
+    with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"1"
+    assert len(versions_of(s3, here["Bucket"])) == 2
+
+
+def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three) -> None:
+    with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.delete_object(**here, VersionId=three[1])
+    assert versions_of(s3, here["Bucket"]) == [("d/k", three[0], True, False)]
+
+
+def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three) -> None:
+    with before(served, "rename", lambda: s3.delete_object(**here, VersionId=three[1])):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"0"
+
+
+def test_the_removal_of_a_version_spares_the_one_that_replaces_it(s3, served, here, three) -> None:
+    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"new"
+    assert three[2] not in {version for _, version, *_ in versions_of(s3, here["Bucket"])}
+
+
+@pytest.mark.usefixtures("three")
+def test_a_version_that_is_put_during_a_removal_is_kept(s3, served, here) -> None:
+    put = []
+    with before(served, "unlink", lambda: put.append(s3.put_object(**here, Body=b"new"))):
+        s3.delete_object(**here)
+    assert body_of(s3, **here, VersionId=put[0]["VersionId"]) == b"new"
+    assert not keys_of(s3, here["Bucket"])
+
+
+def test_an_object_is_put_though_the_one_to_be_kept_goes_meanwhile(s3, served, here, three) -> None:
+    with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.put_object(**here, Body=b"new")
+    assert body_of(s3, **here) == b"new"
+    assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three) -> None:
+    with before(served, "create_file", lambda: s3.delete_object(**here, VersionId=three[0])):
+        s3.delete_object(**here)
+    assert not keys_of(s3, here["Bucket"])
+    assert body_of(s3, **here, VersionId=three[2]) == b"2"
+
+
+def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three) -> None:
+    with before(served, "rename", lambda: s3.delete_object(**here)):
+        s3.delete_object(**here, VersionId=three[2])
+    assert not keys_of(s3, here["Bucket"])
+    assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+def test_a_condition_holds_of_the_object_that_is_removed(s3, served, here) -> None:
+    etag = s3.put_object(**here, Body=b"old")["ETag"]
+    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+        assert code_of(s3.delete_object, **here, IfMatch=etag) == "PreconditionFailed"
+    assert body_of(s3, **here) == b"new"
+
+
+def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> None:
+    s3.put_object(**here, Body=b"old")
+    old = served.do(served.files.walk, f"/{here['Bucket']}/d/k")
+    served.do(lambda: served.files.setattr(old.ino, mtime_ns=old.mtime_ns - 3 * DAY_MS * 10**6))
+    rule = {"Prefix": "", "Status": "Enabled", "Expiration": {"Days": 2}}
+    s3.put_bucket_lifecycle_configuration(
+        Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
+    )
+    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+        served.do(served.gateway.expiry.look)
+    assert body_of(s3, **here) == b"new"
+
+
+def test_many_remove_all_versions_but_the_first_at_once(s3, bucket) -> None:
+    keep(s3, bucket)
+    made = [
+        {"Key": key, "VersionId": s3.put_object(Bucket=bucket, Key=key, Body=b"")["VersionId"]}
+        for _ in range(5)
+        for key in "abc"
+    ]
+    with ThreadPoolExecutor(4) as pool:
+        answers = pool.map(
+            lambda gone: s3.delete_objects(Bucket=bucket, Delete={"Objects": gone}),
+            [made[3:], made[:2:-1]] * 2,
+        )
+    assert [answer.get("Errors") for answer in answers] == [None] * 4
+    assert versions_of(s3, bucket) == [(*one.values(), True, False) for one in made[:3]]
