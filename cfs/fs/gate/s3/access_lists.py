@@ -16,6 +16,7 @@ from cfs.fs.gate.s3.tree import Tree as Objects
 from cfs.net.http.message import Response
 
 _USER = ' xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="CanonicalUser"'
+_NOBODY: Content = [("ID", "nobody"), ("DisplayName", "nobody")]
 
 
 class AccessLists:
@@ -28,7 +29,7 @@ class AccessLists:
     async def get(self, ask: Ask) -> Response:
         """`GetBucketAcl`, `GetObjectAcl`: the asker's own."""
         await self._open(ask, writes=False)
-        who: Content = [("ID", _id(ask.user)), ("DisplayName", _id(ask.user))]
+        who = _NOBODY if ask.user is None else ask.person(ask.user.uid)
         grant: Content = [("Grantee", who, _USER), ("Permission", "FULL_CONTROL")]
         return xml(
             "AccessControlPolicy", [("Owner", who), ("AccessControlList", [("Grant", grant)])]
@@ -40,7 +41,7 @@ class AccessLists:
         check_canned(ask.headers)
         body = await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
         if body:
-            _check(parse(body, "AccessControlPolicy"), _id(ask.user))
+            _check(parse(body, "AccessControlPolicy"), _ids(ask.user))
         return Response()
 
     async def _open(self, ask: Ask, *, writes: bool) -> None:
@@ -49,12 +50,13 @@ class AccessLists:
             await self._objects.find(bucket, ask.key)
 
 
-def _check(policy: Tree, owner: str) -> None:
+def _check(policy: Tree, own: set[str]) -> None:
     for grants in policy.all("AccessControlList"):
         for grant in grants.all("Grant"):
-            if any(grantee.get("ID", "") != owner for grantee in grant.all("Grantee")):
+            if any(grantee.get("ID", "") not in own for grantee in grant.all("Grantee")):
                 raise not_supported()
 
 
-def _id(key: Key | None) -> str:
-    return "nobody" if key is None else key.user
+def _ids(key: Key | None) -> set[str]:
+    """Give what names the asker in a list: the user's number or name."""
+    return {"nobody"} if key is None else {str(key.uid), key.user}

@@ -41,6 +41,12 @@ class Ask:
         """The access key; None: nobody said who he is."""
         return None if self.signed is None else self.signed.key
 
+    def person(self, uid: int) -> Content:
+        """Tell of a user in an answer: by number; the asker by name, too."""
+        user = self.user
+        name = user.user if user is not None and user.uid == uid else str(uid)
+        return [("ID", str(uid)), ("DisplayName", name)]
+
     def key_in(self, name: str) -> bytes:
         """Give a key, or a part of one, that the query names; empty: it names none."""
         return key_of(self.query.get(name, ""))

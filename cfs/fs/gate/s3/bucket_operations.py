@@ -35,19 +35,28 @@ class BucketOperations:
         """`ListBuckets`."""
         if ask.user is None:
             raise S3Error("AccessDenied", "sign the request: nobody may list all buckets")
+        prefix, after = ask.query.get("prefix", ""), ask.query.get("continuation-token", "")
         found = await self._buckets.open_to(ask.user, ask.access)
-        owner = ("Owner", [("ID", str(ask.user.uid)), ("DisplayName", ask.user.user)])
+        found = [one for one in found if one.name.startswith(prefix) and one.name > after]
+        most = ask.number("max-buckets", 0, len(found)) or len(found)
         listed = [
             ("Bucket", [("Name", bucket.name), ("CreationDate", xml_date(bucket.attr.btime_ns))])
-            for bucket in found
+            for bucket in found[:most]
         ]
-        return xml("ListAllMyBucketsResult", [owner, ("Buckets", listed)])
+        said: list[tuple[str, Content]] = [("Owner", ask.person(ask.user.uid)), ("Buckets", listed)]
+        if most < len(found):
+            said.append(("ContinuationToken", found[most - 1].name))
+        if prefix:
+            said.append(("Prefix", prefix))
+        return xml("ListAllMyBucketsResult", said)
 
     async def create(self, ask: Ask) -> Response:
         """`CreateBucket`."""
         if ask.user is None:
             raise S3Error("AccessDenied", "sign the request: nobody may make buckets")
         check_canned(ask.headers)
+        if ask.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+            raise S3Error("NotImplemented", "there is no object lock here")
         await self._buckets.create(ask.bucket, ask.user, ask.access)
         return Response(headers={"location": f"/{ask.bucket}"})
 
@@ -90,7 +99,7 @@ class BucketOperations:
         more: list[tuple[str, Content]] = [("Marker", encode(marker))]
         if page.last and ask.query.get("delimiter"):
             more.append(("NextMarker", encode(page.last)))
-        return xml("ListBucketResult", [*begun, *more, *_contents(page, encode, owner=True)])
+        return xml("ListBucketResult", [*begun, *more, *_contents(ask, page, encode, owner=True)])
 
     async def list_objects_2(self, ask: Ask) -> Response:
         """`ListObjectsV2`."""
@@ -106,7 +115,7 @@ class BucketOperations:
         if page.last:
             more.append(("NextContinuationToken", _token(page.last)))
         owner = ask.query.get("fetch-owner") == "true"
-        return xml("ListBucketResult", [*begun, *more, *_contents(page, encode, owner=owner)])
+        return xml("ListBucketResult", [*begun, *more, *_contents(ask, page, encode, owner=owner)])
 
     async def _page(
         self, ask: Ask, after: bytes, *, going_on: bool
@@ -124,13 +133,13 @@ class BucketOperations:
         return page, encode, begun
 
 
-def _contents(page: Page, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:
-    found = [("Contents", _object(entry, encode, owner=owner)) for entry in page.entries]
+def _contents(ask: Ask, page: Page, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:
+    found = [("Contents", _object(ask, entry, encode, owner=owner)) for entry in page.entries]
     common = [("CommonPrefixes", [("Prefix", encode(prefix))]) for prefix in page.common]
     return [*found, *common]
 
 
-def _object(entry: Entry, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:
+def _object(ask: Ask, entry: Entry, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:
     attr, notes = entry.attr, entry.notes
     shown: list[tuple[str, Content]] = [
         ("Key", encode(entry.key)), ("LastModified", xml_date(attr.mtime_ns)),
@@ -138,7 +147,7 @@ def _object(entry: Entry, encode: Encode, *, owner: bool) -> list[tuple[str, Con
     ]  # fmt: skip
     shown += [("ChecksumAlgorithm", name.upper()) for name in notes.checksum]
     if owner:
-        shown.append(("Owner", [("ID", str(attr.uid)), ("DisplayName", str(attr.uid))]))
+        shown.append(("Owner", ask.person(attr.uid)))
     return shown
 
 

@@ -33,6 +33,11 @@ class Form:
     file: FormFile
     file_name: str
 
+    @property
+    def key(self) -> str:
+        """The key of the object, with the file's name where the form has `${filename}`."""
+        return self.fields.get("key", "").replace("${filename}", self.file_name)
+
 
 class FormFile:
     """The file of a form: a body that ends where the next part begins."""

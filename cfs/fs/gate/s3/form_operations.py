@@ -41,7 +41,7 @@ class FormOperations:
         form = await read_form(ask.request)
         fields = form.fields
         signed = await self._judge(lambda keys, now_s: verify_form(form, ask.bucket, keys, now_s))
-        key = key_of(fields.get("key", "").replace("${filename}", form.file_name))
+        key = key_of(form.key)
         if not key:
             raise S3Error("InvalidArgument", "the form names no key")
         headers = {**fields, "x-amz-acl": fields.get("acl", "private")}

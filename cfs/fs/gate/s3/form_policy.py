@@ -5,6 +5,7 @@
         ["content-length-range", 1, 1048576]]}
 
 Every field has a condition, but for the signature's own and those that begin with `x-ignore-`.
+One on the key holds with `${filename}` as it stands, or with the file's name in its place.
 """
 
 from __future__ import annotations
@@ -103,9 +104,10 @@ def _hold(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None:
             case _:
                 raise _malformed(f"{json.dumps(condition)} is no condition")
         covered.add(name)
-        value = values.get(name, "")
+        given = {values.get(name, ""), *([form.key] if name == "key" else [])}
         forms = {wanted, re.sub(r"\\(.)", r"\1", wanted)}  # `\$` may stand for a dollar
-        if not any(value == w if how.lower() == "eq" else value.startswith(w) for w in forms):
+        holds = str.__eq__ if how.lower() == "eq" else str.startswith
+        if not any(holds(value, one) for value in given for one in forms):
             raise S3Error(
                 "AccessDenied",
                 f"Invalid according to Policy: Policy Condition failed: {json.dumps(condition)}",

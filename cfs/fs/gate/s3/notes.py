@@ -45,6 +45,8 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The checksum is one of the parts' checksums."""
     parts: list[int] = []
     """Their lengths."""
+    part_sums: dict[str, list[str]] = {}
+    """Their checksums, by algorithm; left away where the attribute has no room for them."""
     packed_parts: bytes = b""
     """In the attribute alone, in place of `parts` where those do not fit: the lengths, deflated."""
     id: str = ""
@@ -52,11 +54,20 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
     deleted: bool = False
     """It stands for the removal of the object."""
 
+    def of_part(self, number: int) -> Notes:
+        """Give the checksums of one part, counted from 1; an object sent whole is its only one."""
+        if not self.parts:
+            return self
+        sums = {name: sums[number - 1] for name, sums in self.part_sums.items()}
+        return Notes(checksum=sums, composite=self.composite)
+
     def encoded(self) -> bytes:
         """Give the attribute's value."""
         value = msgspec.json.encode(self)
         if len(value) <= VALUE_BYTES_MAX:
             return value
+        if self.part_sums:
+            return msgspec.structs.replace(self, part_sums={}).encoded()
         packed = zlib.compress(b"".join(length.to_bytes(_LENGTH_BYTES) for length in self.parts))
         return msgspec.json.encode(msgspec.structs.replace(self, parts=[], packed_parts=packed))
 
@@ -96,7 +107,7 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
     if notes.etag and notes.version == attr.data_version and _is_possible(notes, attr):
         return notes
     notes.etag = f"{attr.ino:032x}-{attr.data_version}"
-    notes.checksum, notes.parts, notes.composite = {}, [], False
+    notes.checksum, notes.parts, notes.part_sums, notes.composite = {}, [], {}, False
     return notes
 
 
@@ -115,4 +126,6 @@ def _is_possible(notes: Notes, attr: Attr) -> bool:
     """Tell whether a gateway could have noted these parts and checksums of a file."""
     if notes.parts and (min(notes.parts) < 0 or sum(notes.parts) != attr.size):
         return False
-    return all(map(is_word, notes.checksum))
+    if any(len(sums) != len(notes.parts) for sums in notes.part_sums.values()):
+        return False
+    return all(map(is_word, [*notes.checksum, *notes.part_sums]))

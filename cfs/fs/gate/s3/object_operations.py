@@ -19,7 +19,7 @@ from cfs.fs.gate.s3.conditions import check_read, http_date, is_as_known, xml_da
 from cfs.fs.gate.s3.documents import Content
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX
-from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes, size_of
+from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, parse_range, read
 from cfs.fs.gate.s3.tagging import check_tags, read_tags, tag_elements
@@ -69,15 +69,17 @@ class ObjectOperations:
         size = size_of(found.attr)
         wish = ask.headers.get("range")
         span = parse_range(wish, size) if wish and is_as_known(ask.headers, headers) else None
+        summed = notes if span is None else Notes()
         if "partNumber" in ask.query:
             span = _part(ask, notes, size)
+            summed = notes.of_part(ask.number("partNumber", 0, PARTS_MAX))
             headers["x-amz-mp-parts-count"] = str(len(notes.parts) or 1)
         status = 200
         if span is not None:
             status = 206
             headers["content-range"] = f"bytes {span.start}-{span.stop - 1}/{size}"
-        elif ask.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
-            headers |= checksum_headers(notes)
+        if ask.headers.get("x-amz-checksum-mode", "").upper() == "ENABLED":
+            headers |= checksum_headers(summed)
         span = span or Span(0, size)
         length = span.stop - span.start
         if ask.request.method == "HEAD" or not length:
@@ -128,7 +130,8 @@ class ObjectOperations:
         else:
             after.tags = notes.tags
         after.etag, after.checksum = notes.etag, notes.checksum
-        after.parts, after.composite = notes.parts, notes.composite
+        after.parts, after.part_sums = notes.parts, notes.part_sums
+        after.composite = notes.composite
         bucket = await self._buckets.open(ask, writes=True)
         find = await self.versions.begin(bucket, ask.key, after)
         stored = await self._copy(bucket, ask, found, after, find)
@@ -253,7 +256,10 @@ def _parts(ask: Ask, notes: Notes) -> list[tuple[str, Content]]:
         ("PartsCount", len(notes.parts)), ("PartNumberMarker", after),
         ("NextPartNumberMarker", last), ("MaxParts", most),
         ("IsTruncated", last < len(notes.parts)),
-        *(("Part", [("PartNumber", number), ("Size", size)]) for number, size in page),
+        *(
+            ("Part", [("PartNumber", number), ("Size", size), *sum_elements(notes.of_part(number))])
+            for number, size in page
+        ),
     ]  # fmt: skip
 
 
@@ -343,11 +349,14 @@ def checksum_headers(notes: Notes) -> dict[str, str]:
     return headers
 
 
+def sum_elements(notes: Notes) -> list[tuple[str, Content]]:
+    """Give the checksums of an object or a part as elements of a document."""
+    return [(f"Checksum{name.upper()}", value) for name, value in notes.checksum.items()]
+
+
 def checksum_elements(notes: Notes) -> list[tuple[str, Content]]:
-    """Give an object's checksums as elements of a document."""
-    found: list[tuple[str, Content]] = [
-        (f"Checksum{name.upper()}", value) for name, value in notes.checksum.items()
-    ]
+    """Give an object's checksums, and of which type they are, as elements of a document."""
+    found = sum_elements(notes)
     if found:
         found.append(("ChecksumType", "COMPOSITE" if notes.composite else "FULL_OBJECT"))
     return found

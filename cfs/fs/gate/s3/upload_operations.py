@@ -21,6 +21,7 @@ from cfs.fs.gate.s3.object_operations import (
     checksum_headers,
     copy_span,
     noted,
+    sum_elements,
     told,
     version_header,
 )
@@ -163,12 +164,12 @@ class UploadOperations:
             ("PartNumberMarker", after),
             ("NextPartNumberMarker", shown[-1].number if shown else 0),
             ("MaxParts", most), ("IsTruncated", len(parts) > len(shown)),
-            ("StorageClass", "STANDARD"), *_people(upload),
+            ("StorageClass", "STANDARD"), *_people(ask, upload),
         ]  # fmt: skip
         if upload.record.algorithm:
             said.append(("ChecksumAlgorithm", upload.record.algorithm.upper()))
         for part in shown:
-            sums = [e for e in checksum_elements(part.notes) if e[0] != "ChecksumType"]
+            sums = sum_elements(part.notes)
             told: list[tuple[str, Content]] = [
                 ("PartNumber", part.number), ("LastModified", xml_date(part.attr.mtime_ns)),
                 ("ETag", f'"{part.notes.etag}"'), ("Size", part.attr.size), *sums,
@@ -197,7 +198,7 @@ class UploadOperations:
         said += folding(ask, encode)
         for upload in uploads:
             told: list[tuple[str, Content]] = [
-                ("Key", encode(upload.key)), ("UploadId", upload.id), *_people(upload),
+                ("Key", encode(upload.key)), ("UploadId", upload.id), *_people(ask, upload),
                 ("StorageClass", "STANDARD"), ("Initiated", xml_date(upload.directory.btime_ns)),
             ]  # fmt: skip
             said.append(("Upload", told))
@@ -260,8 +261,10 @@ def _wanted(part: Tree) -> Wanted:
     return Wanted(number, part.get("ETag").strip().strip('"'), sums)
 
 
-def _people(upload: Upload) -> list[tuple[str, Content]]:
+def _people(ask: Ask, upload: Upload) -> list[tuple[str, Content]]:
     who: Content = [("ID", upload.record.user), ("DisplayName", upload.record.user)]
+    if ask.user is not None and ask.user.user == upload.record.user:
+        who = ask.person(ask.user.uid)
     return [("Initiator", who), ("Owner", who)]
 
 

@@ -221,7 +221,7 @@ class Uploads:
         notes, name = record.notes, record.algorithm
         notes.etag = checksum_join.joined_etag([part.notes.etag for part in parts])
         notes.parts = [part.attr.size for part in parts]
-        notes.checksum = {}  # a program on a mount may have written the record
+        notes.checksum, notes.part_sums = {}, {}  # a program on a mount may have written the record
         sums = [part.notes.checksum.get(name, "") for part in parts]
         if name and all(sums):
             values = [
@@ -234,6 +234,7 @@ class Uploads:
                 value = checksum_join.joined(name, zip(values, notes.parts, strict=True))
             suffix = f"-{len(parts)}" if notes.composite else ""
             notes.checksum = {name: digests.encode(value) + suffix}
+            notes.part_sums = {name: sums}
         return notes
 
     async def remove(self, bucket: Bucket, upload: Upload) -> None:

@@ -46,7 +46,7 @@ class VersionOperations:
             if isinstance(one, bytes):
                 said.append(("CommonPrefixes", [("Prefix", encode(one))]))
             else:
-                said.append(_element(one, encode(one.key)))
+                said.append(_element(ask, one, encode(one.key)))
         return xml("ListVersionsResult", said)
 
     async def _from(
@@ -112,11 +112,11 @@ def _ahead(
     return sorted([*folds, *names])
 
 
-def _element(version: Version, key: str) -> tuple[str, Content]:
+def _element(ask: Ask, version: Version, key: str) -> tuple[str, Content]:
     said: list[tuple[str, Content]] = [
         ("Key", key), ("VersionId", version.id), ("IsLatest", version.latest),
         ("LastModified", xml_date(version.attr.mtime_ns)),
-        ("Owner", [("ID", str(version.attr.uid)), ("DisplayName", str(version.attr.uid))]),
+        ("Owner", ask.person(version.attr.uid)),
     ]  # fmt: skip
     if version.notes.deleted:
         return "DeleteMarker", said

@@ -57,6 +57,13 @@ def old_form(bucket, conditions=(), expiration="2100-01-01T00:00:00.000Z", **mor
     return {"key": "k", **signed, **more}
 
 
+def test_a_condition_on_the_key_holds_of_the_name_of_the_file(s3, served, bucket) -> None:
+    conditions = [{"bucket": bucket}, ["starts-with", "$key", "up/cat"]]
+    url, fields = f"{served.url}/{bucket}", old_form(bucket, conditions, key="up/${filename}")
+    assert [send(url, fields, name=name)[0] for name in ("cat.png", "dog.png")] == [204, 403]
+    assert [o["Key"] for o in s3.list_objects_v2(Bucket=bucket)["Contents"]] == ["up/cat.png"]
+
+
 def test_answers_are_as_the_form_wishes(served, bucket):
     url = f"{served.url}/{bucket}"
     here = {"bucket": bucket}

@@ -29,6 +29,18 @@ def test_the_lengths_of_all_parts_are_kept(longest: int) -> None:
     assert notes_of(file, notes.encoded()) == notes
 
 
+def test_checksums_of_parts_give_way_to_their_lengths() -> None:
+    parts = [8 * MIB] * 8000
+    notes = Notes(parts=parts, part_sums={"crc32": ["AAAAAA=="] * len(parts)})
+    assert json.loads(notes.encoded()) == {"parts": parts}
+
+
+def test_checksums_of_other_parts_do_not_count() -> None:
+    file = file_of(9)
+    notes = Notes(version=file.data_version, etag="e", parts=[4, 5], part_sums={"crc32": ["A"]})
+    assert notes_of(file, notes.encoded()).part_sums == {}
+
+
 def test_what_fits_is_written_as_earlier_releases_read_it() -> None:
     parts = [8 * MIB] * 8000
     assert json.loads(Notes(parts=parts).encoded()) == {"parts": parts}

@@ -282,3 +282,32 @@ def test_settings_that_come_at_once_all_hold(s3, served, bucket):
         assert s3.get_bucket_versioning(Bucket=bucket)["Status"] == status
         assert s3.get_bucket_tagging(Bucket=bucket)["TagSet"] == tags["TagSet"]
         s3.delete_bucket_tagging(Bucket=bucket)
+
+
+def test_buckets_are_listed_by_prefix_and_in_pages(s3, bucket) -> None:
+    names = [f"{bucket}-{letter}" for letter in "abcde"]
+    for name in names:
+        s3.create_bucket(Bucket=name)
+    pages = s3.get_paginator("list_buckets").paginate(
+        Prefix=f"{bucket}-", PaginationConfig={"PageSize": 2}
+    )
+    found = [[one["Name"] for one in page["Buckets"]] for page in pages]
+    assert found == [names[:2], names[2:4], names[4:]]
+
+
+def test_no_bucket_is_made_without_the_lock_that_was_asked_for(s3, bucket) -> None:
+    here = {"Bucket": f"{bucket}-locked"}
+    assert code_of(s3.create_bucket, **here, ObjectLockEnabledForBucket=True) == "NotImplemented"
+    assert code_of(s3.head_bucket, **here) == "404"
+
+
+def test_an_owner_is_the_same_in_every_answer(s3, bucket) -> None:
+    here = {"Bucket": bucket, "Key": "k"}
+    s3.put_object(**here)
+    upload = s3.create_multipart_upload(**here)["UploadId"]
+    answers = [
+        s3.list_buckets(), s3.get_object_acl(**here), s3.list_parts(**here, UploadId=upload),
+        *s3.list_objects(Bucket=bucket)["Contents"],
+        *s3.list_object_versions(Bucket=bucket)["Versions"],
+    ]  # fmt: skip
+    assert [answer["Owner"] for answer in answers] == [{"ID": "0", "DisplayName": "root"}] * 5

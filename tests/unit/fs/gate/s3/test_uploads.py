@@ -116,6 +116,20 @@ def test_checksums_of_parts_are_joined(s3, bucket):
     assert done["ChecksumCRC32"] == whole
 
 
+def test_each_part_of_an_object_has_its_checksum(s3, bucket) -> None:
+    upload = begin(s3, bucket, ChecksumAlgorithm="SHA256")
+    complete(s3, upload, send(s3, upload, ChecksumAlgorithm="SHA256"))
+    sums = [base64.b64encode(hashlib.sha256(body).digest()).decode() for body in BODIES]
+    s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/whole")
+    for here in ({"Bucket": bucket, "Key": key} for key in ("whole", "copy")):
+        parts = s3.get_object_attributes(**here, ObjectAttributes=["ObjectParts"])["ObjectParts"]
+        assert [part["ChecksumSHA256"] for part in parts["Parts"]] == sums
+        second = s3.get_object(**here, PartNumber=2, ChecksumMode="ENABLED")
+        assert (second["ChecksumSHA256"], second["Body"].read()) == (sums[1], BODIES[1])
+        some = s3.head_object(**here, Range="bytes=0-9", ChecksumMode="ENABLED")
+        assert "ChecksumSHA256" not in some
+
+
 @pytest.mark.parametrize("name", sorted(checksum_join.JOINED))
 def test_a_sum_follows_from_those_of_the_parts(name):
     def of(data):
