@@ -263,6 +263,10 @@ class Contents:
     async def sync(self) -> None:
         """Make everything done so far durable."""
         await self.client.writeback.flush_all(self.client.deadline())
+        await self.sync_names()
+
+    async def sync_names(self) -> None:
+        """Make all changes of names and attributes durable; dirty bytes keep their pace."""
         await self.client.queue.drained(self.client.deadline())
 
     # --- writing

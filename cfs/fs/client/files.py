@@ -118,6 +118,7 @@ class Files:
         self.flush, self.try_flush = contents.flush, contents.try_flush
         self.fsync, self.try_fsync = contents.fsync, contents.try_fsync
         self.write, self.try_write, self.sync = contents.write, contents.try_write, contents.sync
+        self.sync_names = contents.sync_names
         self.handle, self.is_written = handles.handle, handles.is_written
 
     def _offer_more(self) -> None:

@@ -374,7 +374,11 @@ class Writeback:
         """Commit everything. Raises the first error met, after trying all."""
 
         async def one(file: File) -> None:
-            await self.flush(file, deadline, synced=True)
+            try:
+                await self.flush(file, deadline, synced=True)
+            except FsError as error:
+                if error.errno != errno.ENOENT or file.opens:  # else nobody misses the bytes
+                    raise
 
         await run_all(one, list(self._unclean))
 

@@ -173,7 +173,7 @@ class Buckets:
                 f"user {key.user} may make no directory in the root of the file system; an "
                 f"administrator can: cfs s3 bucket create {name} --user {key.user}",
             ) from None
-        await self._files.sync()
+        await self._files.sync_names()
 
     async def remove(self, bucket: Bucket, access: s3.Access) -> None:
         """Remove an empty bucket. Raises BucketNotEmpty, AccessDenied."""
@@ -185,7 +185,7 @@ class Buckets:
             if error.errno != errno.ENOTEMPTY:
                 raise
             raise S3Error("BucketNotEmpty", f"bucket {bucket.name} has objects") from None
-        await self._files.sync()
+        await self._files.sync_names()
 
 
 def _settings(access: s3.Access, name: str) -> s3.Bucket:

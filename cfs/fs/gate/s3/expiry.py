@@ -22,7 +22,7 @@ from cfs.fs.gate.s3.notes import read_notes, size_of
 from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule, write_setting
 from cfs.fs.gate.s3.tree import Bucket, Found, Tree, Visitor
 from cfs.fs.gate.s3.uploads import Uploads
-from cfs.fs.gate.s3.versions import Versions
+from cfs.fs.gate.s3.versions import Version, Versions
 from cfs.net.ports import WallClock
 
 LOOK_S = 600.0
@@ -85,7 +85,7 @@ class Expiry:
                 removed += await self._forget(bucket, rule, now_ms)
             if rule.days or rule.date_ms:
                 removed += await self._remove(bucket, rule, now_ms)
-        await self._files.sync()
+        await self._files.sync_names()
         _LOG.info("s3_bucket_swept", bucket=bucket.name, removed=removed)
 
     async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
@@ -132,19 +132,27 @@ class Expiry:
 
         The marker of an object that is removed is no older version. It goes when it is the last.
         """
+
+        async def check(found: Found | Version) -> None:  # one that came back is young again
+            age_ms = now_ms - found.attr.ctime_ns // 1_000_000
+            if age_ms < rule.versions_days * DAY_MS or not await self._fits(found.attr, rule):
+                raise _Young
+
         forgotten = 0
         for key, directory in (await self._versions.directories(bucket)).items():
             if not key.startswith(rule.prefix.encode()):
                 continue
-            if not (versions := await self._versions.of(key, directory)):
+            found = await self._tree.look(bucket, key)
+            versions = await self._versions.of(key, directory, found.attr.ino if found else 0)
+            if not versions:
                 continue
-            removed = versions[0].notes.deleted and await self._tree.look(bucket, key) is None
+            removed = versions[0].notes.deleted and found is None
             older = versions[1:] if removed else versions
             gone = 0
             for version in older[rule.versions_kept :] if rule.versions_days else ():
-                age_ms = now_ms - version.attr.ctime_ns // 1_000_000
-                if age_ms >= rule.versions_days * DAY_MS and await self._fits(version.attr, rule):
-                    await self._versions.remove_version(bucket, key, version.id)
+                with suppress(_Young):
+                    await check(version)
+                    await self._versions.remove_version(bucket, key, version.id, check)
                     gone += 1
             if rule.markers and removed and gone == len(older):
                 await self._versions.remove_version(bucket, key, versions[0].id)

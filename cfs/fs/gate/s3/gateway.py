@@ -22,12 +22,12 @@ from cfs.fs.gate.s3.form_operations import Check, FormOperations
 from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.listing import Lister
 from cfs.fs.gate.s3.object_operations import ObjectOperations
-from cfs.fs.gate.s3.operations import WORDS, Operation, missing, table_of
+from cfs.fs.gate.s3.operations import COPIES, WORDS, Operation, missing, table_of
 from cfs.fs.gate.s3.removal_operations import RemovalOperations
 from cfs.fs.gate.s3.settings_operations import SettingsOperations
 from cfs.fs.gate.s3.signature import parse_query, verify
 from cfs.fs.gate.s3.signed import Signed
-from cfs.fs.gate.s3.tree import Tree
+from cfs.fs.gate.s3.tree import Tree, anew
 from cfs.fs.gate.s3.upload_operations import UploadOperations
 from cfs.fs.gate.s3.uploads import Uploads
 from cfs.fs.gate.s3.version_operations import VersionOperations
@@ -100,6 +100,8 @@ class Gateway:
                 lambda keys, now_s: verify(request, query, keys, now_s, path)
             ), access=self._access.table,
         )  # fmt: skip
+        if request.method in {"GET", "HEAD"} or operation.name in COPIES:
+            return await anew(lambda: operation.run(ask))  # they read no body
         return await operation.run(ask)
 
     def _operation(

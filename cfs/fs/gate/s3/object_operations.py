@@ -23,7 +23,7 @@ from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, parse_range, read
 from cfs.fs.gate.s3.tagging import check_tags, read_tags, tag_elements
-from cfs.fs.gate.s3.tree import Bucket, Found, Tree
+from cfs.fs.gate.s3.tree import Bucket, Found, Tree, anew
 from cfs.fs.gate.s3.versions import NULL, Versions
 from cfs.fs.gate.s3.writing import SMALL_BYTES, FindSpot, Stored, Writer
 from cfs.net.http.message import Response
@@ -191,17 +191,17 @@ class ObjectOperations:
     async def put_tags(self, ask: Ask) -> Response:
         """`PutObjectTagging`."""
         tags = read_tags(await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX))
-        return await self._tag(ask, tags, 200)
+        return await anew(lambda: self._tag(ask, tags, 200))
 
     async def remove_tags(self, ask: Ask) -> Response:
         """`DeleteObjectTagging`."""
-        return await self._tag(ask, {}, 204)
+        return await anew(lambda: self._tag(ask, {}, 204))
 
     async def _tag(self, ask: Ask, tags: dict[str, str], status: int) -> Response:
         _, found, notes = await self._known(ask, writes=True)
         notes.tags = tags
         await self.files.setxattr(found.attr.ino, XATTR, notes.encoded())
-        await self.files.sync()
+        await self.files.sync_names()
         return Response(status=status)
 
     async def attributes(self, ask: Ask) -> Response:

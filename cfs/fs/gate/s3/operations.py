@@ -25,6 +25,7 @@ from cfs.net.http.message import Response
 
 Run = Callable[[Ask], Awaitable[Response]]
 _VERBS = {"GET": "Get", "HEAD": "Head", "PUT": "Put", "POST": "Post", "DELETE": "Delete"}
+COPIES = {"CopyObject", "UploadPartCopy"}
 WORDS = {
     "uploadId": "Upload", "accelerate": "AccelerateConfiguration", "acl": "Acl",
     "analytics": "AnalyticsConfiguration", "attributes": "Attributes", "cors": "Cors",

@@ -52,7 +52,7 @@ class RemovalOperations:
         headers = await self._removed(
             bucket, Wanted(ask.key, ask.query.get("versionId", ""), *match)
         )
-        await self._tree.files.sync()
+        await self._tree.files.sync_names()
         return Response(status=204, headers=headers)
 
     async def remove_many(self, ask: Ask) -> Response:
@@ -78,7 +78,7 @@ class RemovalOperations:
                 ends[one] = translated(error)
 
         await run_all(remove, dict.fromkeys(wanted), at_once=AT_ONCE)
-        await self._tree.files.sync()
+        await self._tree.files.sync_names()
         quiet = tree.get("Quiet", "").strip().lower() == "true"
         told = [_end(one, ends[one]) for one in wanted]
         told = [end for end in told if end[0] == "Error" or not quiet]

@@ -120,4 +120,4 @@ async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> 
         await files.setxattr(bucket.ino, PREFIX + name.encode(), encoded)
     elif await files.find_xattr(bucket.ino, PREFIX + name.encode()) is not None:
         await files.removexattr(bucket.ino, PREFIX + name.encode())
-    await files.sync()
+    await files.sync_names()

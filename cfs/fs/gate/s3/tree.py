@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import partial
+from typing import NamedTuple, TypeVar
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
@@ -19,6 +21,8 @@ from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import FOLDER
+
+_T = TypeVar("_T")
 
 UMASK = 0o022
 TRIES = 16
@@ -163,6 +167,9 @@ class Tree:
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> None:
         """Refuse a key whose object the visitor may not make or remove. Raises AccessDenied."""
+        await anew(partial(self._check_writable, bucket, key))
+
+    async def _check_writable(self, bucket: Bucket, key: bytes) -> None:
         parent = bucket.ino
         for name in _parts(key)[:-1]:
             attr = await self._lookup(parent, name, bucket.visitor)
@@ -173,6 +180,9 @@ class Tree:
 
     async def place(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is to be; its directories are there on return."""
+        return await anew(partial(self._place, bucket, key))
+
+    async def _place(self, bucket: Bucket, key: bytes) -> Spot:
         *directories, last = _parts(key)
         visitor = bucket.visitor
         parent: int | None = bucket.ino
@@ -188,12 +198,15 @@ class Tree:
                 taken = await self._look_aside(bucket, key) is not None
             if not taken:
                 return Spot(parent, last, visitor, visitor.caller)
-        await self.check_writable(bucket, key)  # nobody checks where only the gateway looks
+        await self._check_writable(bucket, key)  # nobody checks where only the gateway looks
         *directories, last = keys.names_aside(key)
-        return Spot(await self.enter_aside(bucket, directories), last, visitor, None)
+        return Spot(await self._enter_aside(bucket, directories), last, visitor, None)
 
     async def enter_aside(self, bucket: Bucket, names: list[bytes]) -> int:
         """Give a directory that only the gateway uses; it and those above are made if missing."""
+        return await anew(partial(self._enter_aside, bucket, names))
+
+    async def _enter_aside(self, bucket: Bucket, names: list[bytes]) -> int:
         parent = bucket.ino
         for name in names:
             made = await self._enter(parent, name, ITSELF)
@@ -203,7 +216,10 @@ class Tree:
         return parent
 
     async def _enter(self, parent: int, name: bytes, visitor: Visitor) -> int | None:
-        """Give a directory, made if it is missing; None when something else has the name."""
+        """Give a directory, made if it is missing; None when something else has the name.
+
+        Raises ENOENT when it, or `parent`, has gone with its last key.
+        """
         for _ in range(TRIES):
             attr = await self._lookup(parent, name, visitor)
             if attr is not None:
@@ -215,7 +231,7 @@ class Tree:
                 )  # fmt: skip
                 await self.files.setxattr(attr.ino, FOLDER, b"1")
             except FsError as error:
-                if error.errno not in {errno.EEXIST, errno.ENOENT}:
+                if error.errno != errno.EEXIST:
                     raise
             else:
                 return attr.ino
@@ -259,6 +275,30 @@ class Tree:
                 await self.files.rmdir(*place, caller=visitor.caller)
             except FsError:
                 return  # somebody uses it
+
+
+async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
+    """Do work that begins at a bucket; again when a file or directory that it found has gone.
+
+    Objects are replaced, and directories go with their last key, between any two steps.
+    """
+    for _ in range(TRIES):
+        try:
+            return await work()
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+    raise busy()
+
+
+@contextmanager
+def unless(number: int) -> Iterator[None]:
+    """Let one errno pass: somebody else did it."""
+    try:
+        yield
+    except FsError as error:
+        if error.errno != number:
+            raise
 
 
 def busy() -> S3Error:

@@ -28,7 +28,7 @@ from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, is_word, read_notes
 from cfs.fs.gate.s3.object_operations import copy_span
 from cfs.fs.gate.s3.reading import Span
 from cfs.fs.gate.s3.scalars import read_decimal
-from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Place, Spot, Tree
+from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Place, Spot, Tree, unless
 from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import FindSpot, Stored, Writer
 from cfs.net.ports import Entropy
@@ -119,7 +119,7 @@ class Uploads:
         names = [keys.ASIDE, keys.UPLOADS, upload.encode()]
         ino = await self._tree.enter_aside(bucket, names)
         await self._files.setxattr(ino, XATTR, msgspec.json.encode(record))
-        await self._files.sync()
+        await self._files.sync_names()
         return upload
 
     async def find(self, bucket: Bucket, upload: str, key: bytes | None = None) -> Upload:
@@ -242,17 +242,14 @@ class Uploads:
         ino = upload.directory.ino
 
         async def unlink(entry: tuple[bytes, int, bool]) -> None:
-            try:
+            with unless(errno.ENOENT):
                 await self._files.unlink(ino, entry[0])
-            except FsError as error:
-                if error.errno != errno.ENOENT:
-                    raise
 
         await run_all(unlink, await self._tree.entries(ino), at_once=AT_ONCE)
         names = [keys.ASIDE, keys.UPLOADS, upload.id.encode()]
         way, _ = await self._tree.follow(bucket.ino, names, ITSELF)
         await self._tree.clear(way, ITSELF)
-        await self._files.sync()
+        await self._files.sync_names()
 
     async def end_if_alone(self, bucket: Bucket) -> bool:
         """End all uploads of a bucket that has nothing else; tell whether it was so."""

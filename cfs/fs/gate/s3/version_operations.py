@@ -67,7 +67,8 @@ class VersionOperations:
         older: dict[bytes, list[Version]] = {}
 
         async def look(key: bytes) -> None:
-            older[key] = await self._versions.of(key, kept[key])
+            but = current[key].attr.ino if key in current else 0
+            older[key] = await self._versions.of(key, kept[key], but)
 
         await run_all(look, [key for key in begun if key in kept and key not in folds],
                       at_once=AT_ONCE)  # fmt: skip

@@ -1,6 +1,6 @@
 """Older versions of objects, in buckets whose owner wants them kept.
 
-    .s3/versions/=KEY/ID     in the bucket's directory: a version that is not the newest
+    .s3/versions/=KEY/ID     in the bucket's directory: a version that was replaced or removed once
 
 `KEY` is quoted, and in pieces if it is long, as in `keys`. An object that is replaced or removed
 gets its name there before it loses the other, so it is never without one. Ids begin with the time,
@@ -8,7 +8,8 @@ counted backwards, so that the newest comes first. What a program wrote, and wha
 bucket kept versions, has the id `null`. A removal leaves a marker: an empty version that says so.
 
 Any number of requests may work on one key. Each removes the very file that it looked at, and looks
-again when another has moved or removed that.
+again when another has moved or removed that. A name here goes only with its version, for a request
+that is about to replace the object relies on it: so a version that is the object again has both.
 
 Programs on a mount that change a file or remove it leave no version.
 """
@@ -17,20 +18,18 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
-from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, notes_of, read_notes
 from cfs.fs.gate.s3.settings import read_settings
-from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, busy
+from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, busy, unless
 from cfs.fs.gate.s3.writing import FindSpot, Writer
 from cfs.net.ports import Entropy, WallClock
 
@@ -89,7 +88,9 @@ class Versions:
                 return
         name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
         directory = await self._tree.enter_aside(bucket, _names(key))
-        with _unless(errno.EEXIST):
+        if not version and any(ino == attr.ino for _, ino in await self._kept(directory)):
+            return  # under the time that it had then
+        with unless(errno.EEXIST):
             await self._files.link(attr.ino, directory, name.encode())
 
     # --- finding
@@ -102,16 +103,12 @@ class Versions:
         return found
 
     async def _look(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
-        """Look where the object is, twice: a version may come back while older ones are listed."""
-        return (
-            await self._current(bucket, key, version)
-            or await self._older(bucket, key, version)
-            or await self._current(bucket, key, version)
-        )
+        """Look where the object is first: a version leaves that place for the other."""
+        return await self._current(bucket, key, version) or await self._older(bucket, key, version)
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
         found = await self._tree.look(bucket, key)
-        with _unless(errno.ENOENT):
+        with unless(errno.ENOENT):
             if found and ((await read_notes(self._files, found.attr)).id or NULL) == version:
                 return found
         return None
@@ -120,7 +117,7 @@ class Versions:
         way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
         for name, ino in await self._kept(directory):
             if _id(name) == version:
-                with _unless(errno.ENOENT):
+                with unless(errno.ENOENT):
                     attr = await self._files.getattr(ino)
                     return Found(Place(directory or 0, name), attr, way, aside=True)
         return None
@@ -128,7 +125,7 @@ class Versions:
     async def _kept(self, directory: int | None) -> list[tuple[bytes, int]]:
         """List the versions kept of an object, newest first."""
         found = []
-        with _unless(errno.ENOENT):  # it goes with its last version
+        with unless(errno.ENOENT):  # it goes with its last version
             found = [] if directory is None else await self._tree.entries(directory)
         return sorted((name, ino) for name, ino, is_directory in found if not is_directory)
 
@@ -154,9 +151,12 @@ class Versions:
                     found[keys.key_aside([*way, name])] = child
         return found
 
-    async def of(self, key: bytes, directory: int) -> list[Version]:
-        """Give the versions of an object that are kept in its directory, the newest first."""
-        kept = await self._kept(directory)
+    async def of(self, key: bytes, directory: int, but: int = 0) -> list[Version]:
+        """Give the versions that are kept in an object's directory, the newest first.
+
+        `but`: the inode that is the object now.
+        """
+        kept = [(name, ino) for name, ino in await self._kept(directory) if ino != but]
         known = await describe(self._files, [ino for _, ino in kept], XATTR)
         return [
             Version(key, _id(name), known[ino].attr, notes_of(*known[ino]))
@@ -195,7 +195,7 @@ class Versions:
             found = await self._tree.look(bucket, key)
             if found is None:
                 return None
-            with _unless(errno.ENOENT):
+            with unless(errno.ENOENT):
                 if condition is not None:
                     await condition(found)
                 if versioning and stat.S_ISREG(found.attr.mode):
@@ -209,7 +209,7 @@ class Versions:
         """Let a version that came back while a marker was made be an older one again."""
         found = await self._tree.look(bucket, key)
         if found is not None and found.attr.ino == ino and stat.S_ISREG(found.attr.mode):
-            with _unless(errno.ENOENT):
+            with unless(errno.ENOENT):
                 await self._keep(bucket, key, found.attr, ENABLED)
                 await self._tree.remove_found(bucket, key, found)
 
@@ -219,16 +219,28 @@ class Versions:
         """Remove a version for ever; what is newest then is the object. Tell if it was a marker."""
         await self._tree.check_writable(bucket, key)
         marker = False
-        for _ in range(TRIES):  # until it has no name: it has two while it is being replaced
-            found = await self._look(bucket, key, version)
-            if found is None:
-                await self._restore(bucket, key)
-                return marker
-            with _unless(errno.ENOENT):
+        with unless(errno.ENOENT):
+            if (found := await self._look(bucket, key, version)) is not None:
                 if condition is not None:
                     await condition(found)
                 marker = (await read_notes(self._files, found.attr)).deleted
+                await self._unname(bucket, key, found.attr.ino)
+        await self._restore(bucket, key)
+        return marker
+
+    async def _unname(self, bucket: Bucket, key: bytes, ino: int) -> None:
+        """Take all its names from a version, also those that others give it meanwhile."""
+        for _ in range(TRIES):
+            _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
+            names = [name for name, kept in await self._kept(directory) if kept == ino]
+            found = await self._tree.look(bucket, key)
+            if found is not None and found.attr.ino == ino:
                 await self._tree.remove_found(bucket, key, found)
+            elif not names:
+                return
+            for name in names:
+                with unless(errno.ENOENT):
+                    await self._files.unlink(directory or 0, name)
         raise busy()
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
@@ -236,7 +248,7 @@ class Versions:
         for _ in range(TRIES):
             way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
             kept = await self._kept(directory)
-            with _unless(errno.ENOENT):
+            with unless(errno.ENOENT):
                 if directory is not None and kept and await self._tree.look(bucket, key) is None:
                     await self._bring_back(bucket, key, Place(directory, kept[0][0]), kept[0][1])
                 await self._tree.clear(way, ITSELF)
@@ -244,12 +256,17 @@ class Versions:
         raise busy()
 
     async def _bring_back(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
-        if not await self._is_marker(ino):
-            spot = await self._tree.place(bucket, key)
-            with _unless(errno.EEXIST):
-                await self._files.rename(*place, spot.parent, spot.name, RENAME_NOREPLACE)
+        """Let a kept version be the object, unless another is by now. Raises ENOENT: it went."""
+        if await self._is_marker(ino):
+            return
+        spot = await self._tree.place(bucket, key)
+        with unless(errno.EEXIST):
+            await self._files.link(ino, spot.parent, spot.name)
             kept = await self._kept(place.parent)
-            if kept and kept[0][0] < place.name and await self._is_marker(kept[0][1]):
+            if (place.name, ino) not in kept:  # removed meanwhile; a link takes from the trash, too
+                await self._unname(bucket, key, ino)
+                raise FsError(errno.ENOENT)
+            if kept[0][0] < place.name and await self._is_marker(kept[0][1]):
                 await self._hide(bucket, key, ino)
 
     async def _is_marker(self, ino: int) -> bool:
@@ -259,18 +276,8 @@ class Versions:
         _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
         for name, _ in await self._kept(directory):
             if _id(name) == version and directory is not None:
-                with _unless(errno.ENOENT):
+                with unless(errno.ENOENT):
                     await self._files.unlink(directory, name)
-
-
-@contextmanager
-def _unless(number: int) -> Iterator[None]:
-    """Let one errno pass: somebody else did it."""
-    try:
-        yield
-    except FsError as error:
-        if error.errno != number:
-            raise
 
 
 def _names(key: bytes) -> list[bytes]:

@@ -2,18 +2,21 @@
 
 A directory sorts as its name with `/` behind it, for so all keys in it begin. One that the
 delimiter `/` folds into a common prefix is not entered. A directory that the user may not list is
-an error, not a gap: who keeps two places alike would take a gap for removed objects.
+an error, not a gap: who keeps two places alike would take a gap for removed objects. One
+that was removed since its name was read is left out.
 """
 
 from __future__ import annotations
 
+import errno
+import stat
 from bisect import bisect_left
 from typing import NamedTuple
 
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.gate.s3.order import Order, Window
-from cfs.fs.gate.s3.tree import Bucket, Place, Tree
+from cfs.fs.gate.s3.tree import Bucket, Place, Tree, unless
 
 LAST = b"\xff"
 """Comes after every byte of a key in UTF-8."""
@@ -92,7 +95,8 @@ class Walk:
             if level.at == len(names):
                 self._levels.pop()
                 if not level.window.whole:
-                    await self._read(level.ino, level.base, names[-1] + b"\0")
+                    with unless(errno.ENOENT):
+                        await self._read(level.ino, level.base, names[-1] + b"\0")
                 continue
             name, ino = names[level.at], level.window.inos[level.at]
             if self._versions and not level.fresh:
@@ -109,10 +113,10 @@ class Walk:
                 return item
             if self._folds and self._after == key:
                 continue
-            attr = await self._tree.files.lookup(*item.place)
-            found = await self._try(attr.ino, item)
-            if found is not None:
-                return found
+            with unless(errno.ENOENT):
+                attr = await self._tree.files.lookup(*item.place)
+                if stat.S_ISDIR(attr.mode) and (found := await self._try(attr.ino, item)):
+                    return found
         return None
 
     def skip(self, prefix: bytes) -> None:

@@ -29,7 +29,7 @@ from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, busy
+from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, anew, busy
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -126,12 +126,16 @@ class Writer:
     async def put_filled(self, find: FindSpot, fill: Fill, conditions: Mapping[str, str]) -> Stored:
         """Store what `fill` writes; see the module."""
         files = self._files
-        spot = await find()
-        there = await self._check(spot, conditions)
-        handle, attr = await files.create_unnamed(
-            spot.parent, _mode(there), os.O_RDWR, uid=spot.owner.uid, gid=spot.owner.gid,
-            umask=0 if there else UMASK, caller=spot.caller,
-        )  # fmt: skip
+
+        async def begin() -> tuple[Spot, Attr | None, int, Attr]:
+            spot = await find()
+            there = await self._check(spot, conditions)
+            return spot, there, *await files.create_unnamed(
+                spot.parent, _mode(there), os.O_RDWR, uid=spot.owner.uid, gid=spot.owner.gid,
+                umask=0 if there else UMASK, caller=spot.caller,
+            )  # fmt: skip
+
+        spot, there, handle, attr = await anew(begin)
         try:
             notes = await fill(handle)
             await files.fsync(handle)
@@ -188,6 +192,9 @@ class Writer:
 
     async def _check(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
         """Give the file that is to be replaced, if conditions allow it. Raises S3Error."""
+        return await anew(lambda: self._replaced(spot, conditions))
+
+    async def _replaced(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
         try:
             there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
         except FsError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+from contextlib import nullcontext
 
 import pytest
 import trio
@@ -330,6 +331,24 @@ def test_a_cluster_that_stays_full_is_told_to_who_syncs() -> None:
         world.data.fail = []
         await a.fsync(fh)
         assert await a.read(fh, 0, 3) == b"xxx"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_sync_misses_the_bytes_of_a_removed_file_only_while_it_is_open(*, is_open: bool) -> None:
+    async def scenario(world: World) -> None:
+        a = await world.client("a")
+        fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
+        await a.write(fh, 0, b"x" * 300_000)
+        if not is_open:
+            await a.release(fh)
+        world.data.fail = [FsError(errno.ENOENT)]
+        await a.sync_names()
+        assert world.data.fail
+        with pytest.raises(FsError) if is_open else nullcontext():
+            await a.sync()
+        assert not world.data.fail
 
     run(scenario)
 

@@ -1,7 +1,9 @@
-"""A removal takes the file that it looked at, whatever other requests do meanwhile."""
+"""Requests that meet at one key: none takes another's object, or misses one that is there."""
 
 from __future__ import annotations
 
+import errno
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -11,6 +13,8 @@ from unittest import mock
 import pytest
 import trio
 
+from cfs.core.errors import FsError
+from cfs.fs.gate.s3 import order
 from cfs.fs.gate.s3.settings import DAY_MS
 from tests.unit.fs.gate.s3.served import Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
@@ -63,7 +67,7 @@ def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three)
 
 
 def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three) -> None:
-    with before(served, "rename", lambda: s3.delete_object(**here, VersionId=three[1])):
+    with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[1])):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"0"
 
@@ -99,10 +103,43 @@ def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three)
 
 
 def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three) -> None:
-    with before(served, "rename", lambda: s3.delete_object(**here)):
+    with before(served, "link", lambda: s3.delete_object(**here)):
         s3.delete_object(**here, VersionId=three[2])
     assert not keys_of(s3, here["Bucket"])
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+def test_a_version_that_went_and_came_back_is_kept_by_a_late_put(s3, served, here, three) -> None:
+    def there_and_back() -> None:
+        s3.delete_object(**here, VersionId=s3.delete_object(**here)["VersionId"])
+
+    with before(served, "rename", there_and_back):
+        s3.put_object(**here, Body=b"new")
+    assert body_of(s3, **here, VersionId=three[2]) == b"2"
+
+
+def test_the_object_is_no_older_version_though_it_was_one(s3, served, here, three) -> None:
+    s3.delete_object(**here, VersionId=three[2])
+    assert [version for _, version, *_ in versions_of(s3, here["Bucket"])] == three[1::-1]
+    rule = {"Prefix": "", "Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    s3.put_bucket_lifecycle_configuration(
+        Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
+    )
+    later = mock.Mock(time_ns=lambda: time.time_ns() + 2 * DAY_MS * 10**6)
+    with mock.patch.object(served.gateway.expiry, "_clock", later):
+        served.do(served.gateway.expiry.look)
+    assert versions_of(s3, here["Bucket"]) == [("d/k", three[1], True, False)]
+
+
+@pytest.mark.parametrize(
+    ("operation", "key", "size"),
+    [("mkdir", "d/e/k", 0), ("create_file", "d/short", 0), ("create_unnamed", "d/long", 2 << 20)],
+)
+def test_the_way_to_a_key_is_made_again_when_it_goes(s3, served, here, operation, key, size):
+    s3.put_object(**here)
+    with before(served, operation, lambda: s3.delete_object(**here)):
+        s3.put_object(Bucket=here["Bucket"], Key=key, Body=bytes(size))
+    assert keys_of(s3, here["Bucket"]) == [key]
 
 
 def test_a_condition_holds_of_the_object_that_is_removed(s3, served, here) -> None:
@@ -139,3 +176,29 @@ def test_many_remove_all_versions_but_the_first_at_once(s3, bucket) -> None:
         )
     assert [answer.get("Errors") for answer in answers] == [None] * 4
     assert versions_of(s3, bucket) == [(*one.values(), True, False) for one in made[:3]]
+
+
+@pytest.mark.parametrize("operation", ["find_xattr", "open"])
+@pytest.mark.parametrize("copies", [False, True])
+def test_an_object_that_is_replaced_is_never_absent(s3, served, here, operation, copies) -> None:
+    def replace() -> None:
+        s3.put_object(**here, Body=b"new")
+        raise FsError(errno.ENOENT)  # as the shard says once the old one is reclaimed
+
+    s3.put_object(**here, Body=b"old")
+    with before(served, operation, replace):
+        if copies:
+            s3.copy_object(Bucket=here["Bucket"], Key="copy", CopySource=here)
+        assert body_of(s3, Bucket=here["Bucket"], Key="copy" if copies else "d/k") == b"new"
+
+
+def test_a_listing_goes_on_behind_a_directory_that_went(s3, bucket, monkeypatch) -> None:
+    monkeypatch.setattr(order, "SMALL_NAMES", 0)  # its names are kept between pages
+    for key in ("a", "b", "c/k", "d/k", "e"):
+        s3.put_object(Bucket=bucket, Key=key)
+    token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
+    s3.delete_object(Bucket=bucket, Key="c/k")
+    s3.delete_object(Bucket=bucket, Key="d/k")
+    s3.put_object(Bucket=bucket, Key="d", Body=b"no directory")
+    rest = s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]
+    assert [one["Key"] for one in rest if one["Key"] != "d"] == ["b", "e"]
