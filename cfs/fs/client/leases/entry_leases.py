@@ -132,7 +132,7 @@ class EntryLeases:
             if stride.ask:
                 inode.following = Following(await self._names_after(inode, there, deadline))
             else:
-                inode.following = Following(self._cache.present(parent))
+                inode.following = Following(self._cache.present(parent), len(inode.entries))
         candidates = inode.following.after(last, there, 2 * count)
         found = self._takable(inode, candidates, there)[:count]
         if found:

@@ -24,8 +24,9 @@ class Following:
 
     __slots__ = ("_count", "_misses", "_ways")
 
-    def __init__(self, names: list[Name]) -> None:
-        self._count = len(names)
+    def __init__(self, names: list[Name], among: int = 0) -> None:
+        """`among`: how many entries, absent ones too, were looked through to find the names."""
+        self._count = max(len(names), among)
         self._misses = 0
         self._ways = [(key, sorted(names, key=key)) for key in _KEYS]
 

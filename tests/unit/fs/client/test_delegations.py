@@ -18,6 +18,8 @@ from cfs.core.meta import read
 from cfs.core.meta.commands import Batch, SetTrash, encode_batch
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.files import Files
+from cfs.fs.client.inodes.cache import Cache
+from cfs.fs.client.leases import following
 from tests.unit.fs.client.history import (
     ATTRIBUTES,
     ENTRIES,
@@ -111,6 +113,34 @@ def test_large_directories_are_delegated_with_most_of_their_names_folded(
 
     run(scenario, seeds=1)
     assert folded
+
+
+def test_removed_names_are_not_looked_through_at_every_removal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    names, looked = [b"n%d" % n for n in range(600)], []
+    present = Cache.present
+
+    def counted(cache: Cache, ino: int) -> list:
+        looked.append(len(cache.inodes[ino].entries))
+        return present(cache, ino)
+
+    monkeypatch.setattr(Cache, "present", counted)
+    monkeypatch.setattr(following, "NAMES_A_MISS", 4)
+
+    async def scenario(world: World) -> None:
+        maker = await world.client("maker")
+        top = (await maker.mkdir(ROOT_INO, b"top", 0o755)).ino
+        for name in names:
+            await maker.mknod(top, name, 0o600)
+        await maker.close()
+        files = await world.client("a", **EAGER, entries_unfolded=20, queue_ops=8)
+        for name in names:
+            await files.lookup(top, name)
+            await files.unlink(top, name)
+        assert 0 < sum(looked) < 20 * len(names)
+
+    run(scenario, seeds=1)
 
 
 def test_a_directory_too_large_for_the_cache_stays_delegated() -> None:
