@@ -202,6 +202,7 @@ class Run:
                 self._check()
             finally:
                 report.operations += len(self.history.ops)
+                self.trace.end()
             nursery.cancel_scope.cancel()
 
     async def _prepare(self) -> None:

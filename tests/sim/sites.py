@@ -267,6 +267,7 @@ class SitesRun:
                 self.over = True
             await self._end()
             self.report.operations = self.report.checked = sum(len(w.done) for w in self.writers)
+            self.trace.end()
             nursery.cancel_scope.cancel()
 
     async def _raise(self, cluster: Cluster) -> None:

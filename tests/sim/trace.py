@@ -26,6 +26,7 @@ class Trace:
         """The client whose changes became durable last."""
         self._hash = hashlib.blake2b(digest_size=16)
         self._pending: list[str] = []
+        self._final = ""
 
     def line(self, text: str) -> None:
         """Add an event."""
@@ -56,9 +57,13 @@ class Trace:
         return ""
 
     def digest(self) -> str:
-        """Give the hash of everything so far."""
+        """Give the hash of everything so far, or up to `end`."""
         self._fold()
-        return self._hash.hexdigest()
+        return self._final or self._hash.hexdigest()
+
+    def end(self) -> None:
+        """Let what follows not count: trio cancels tasks in the order of their addresses."""
+        self._final = self.digest()
 
     def _fold(self) -> None:
         self._hash.update("\n".join(self._pending).encode("utf-8", "replace"))
