@@ -9,13 +9,12 @@ import errno
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
-from cfs.core.errors import FsError
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.notes import XATTR, Notes, notes_of, read_notes, size_of
 from cfs.fs.gate.s3.order import Order
-from cfs.fs.gate.s3.tree import ITSELF, Bucket, Place, Tree
+from cfs.fs.gate.s3.tree import ITSELF, Bucket, Place, Tree, unless
 from cfs.fs.gate.s3.walk import LAST, Item, Walk
 from cfs.net.tasks import run_all
 
@@ -137,12 +136,9 @@ class Lister:
         }
 
         async def look(item: Item) -> None:
-            try:
+            with unless(errno.ENOENT):
                 attr = await self._files.lookup(*item.place)
                 found[item.key] = Entry(item.key, attr, await read_notes(self._files, attr))
-            except FsError as error:
-                if error.errno != errno.ENOENT:
-                    raise
 
         replaced = [item for item in items if item.key not in found]
         await run_all(look, replaced, at_once=AT_ONCE)

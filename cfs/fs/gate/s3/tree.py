@@ -224,16 +224,12 @@ class Tree:
             attr = await self._lookup(parent, name, visitor)
             if attr is not None:
                 return attr.ino if stat.S_ISDIR(attr.mode) else None
-            try:
+            with unless(errno.EEXIST):
                 attr = await self.files.mkdir(
                     parent, name, 0o711 if visitor is ITSELF else 0o777, uid=visitor.uid,
                     gid=visitor.gid, umask=UMASK, caller=visitor.caller,
                 )  # fmt: skip
                 await self.files.setxattr(attr.ino, FOLDER, b"1")
-            except FsError as error:
-                if error.errno != errno.EEXIST:
-                    raise
-            else:
                 return attr.ino
         raise S3Error("ServiceUnavailable", f"directory {name!r} comes and goes")
 
@@ -283,11 +279,8 @@ async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
     Objects are replaced, and directories go with their last key, between any two steps.
     """
     for _ in range(TRIES):
-        try:
+        with unless(errno.ENOENT):
             return await work()
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
     raise busy()
 
 

@@ -29,7 +29,7 @@ from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, notes_of, read_notes
 from cfs.fs.gate.s3.settings import read_settings
-from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, busy, unless
+from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, anew, busy, unless
 from cfs.fs.gate.s3.writing import FindSpot, Writer
 from cfs.net.ports import Entropy, WallClock
 
@@ -225,7 +225,7 @@ class Versions:
                     await condition(found)
                 marker = (await read_notes(self._files, found.attr)).deleted
                 await self._unname(bucket, key, found.attr.ino)
-        await self._restore(bucket, key)
+        await anew(lambda: self._restore(bucket, key))
         return marker
 
     async def _unname(self, bucket: Bucket, key: bytes, ino: int) -> None:
@@ -245,15 +245,11 @@ class Versions:
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
         """Let the newest version be the object, where there is none and it is no marker."""
-        for _ in range(TRIES):
-            way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-            kept = await self._kept(directory)
-            with unless(errno.ENOENT):
-                if directory is not None and kept and await self._tree.look(bucket, key) is None:
-                    await self._bring_back(bucket, key, Place(directory, kept[0][0]), kept[0][1])
-                await self._tree.clear(way, ITSELF)
-                return
-        raise busy()
+        way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
+        kept = await self._kept(directory)
+        if directory is not None and kept and await self._tree.look(bucket, key) is None:
+            await self._bring_back(bucket, key, Place(directory, kept[0][0]), kept[0][1])
+        await self._tree.clear(way, ITSELF)
 
     async def _bring_back(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
         """Let a kept version be the object, unless another is by now. Raises ENOENT: it went."""

@@ -29,7 +29,7 @@ from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, anew, busy
+from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, anew, busy, unless
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -195,12 +195,9 @@ class Writer:
         return await anew(lambda: self._replaced(spot, conditions))
 
     async def _replaced(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
-        try:
+        there = None
+        with unless(errno.ENOENT):
             there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            there = None
         if "if-match" in conditions or "if-none-match" in conditions:
             etag = None if there is None else (await read_notes(self._files, there)).etag
             check_write(conditions, etag)
