@@ -46,6 +46,8 @@ HOST = "127.0.0.1"
 READY_S = 60.0
 SETTLE_S = 5.0
 """Nodes that were there before are given so long to be heard by a new leader."""
+HEARD_S = 20.0
+"""One that was started again is given so long to be heard or to end, on a busy machine."""
 LOG_FILE = "log/node.log"
 OUTPUT_FILE = "log/output.log"
 PORTS_FROM = 10_000
@@ -102,6 +104,7 @@ def up(
     wanted += [("storage", f"storage{i + 1}") for i in range(storages)]
     present = _present(state, wanted)
     addresses = _addresses(state) if metrics else Unwatched()
+    since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
     failed = _start_all(state, present, addresses)
     for problem in failed.values():
         if not begun:
@@ -118,7 +121,7 @@ def up(
     if newest_level and not begun:
         raise_level(state / "admin")
     _mount(state, mountpoint, addresses)
-    found = _settled(state)
+    found = _settled(state, stopped, since_ms)
     told = trial(mountpoint) if tried and not found.map.follows else ""
     ended = _missing(state, [n for n in present + new if n[1] not in failed]).values()
     doubts = [*unheeded(found.map, wished if profile else None, shards, groups), *map(str, ended)]
@@ -328,8 +331,12 @@ def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
     raise DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
 
 
-def _settled(state: Path) -> Status:
-    """Give the status when all is well, or what it is after `SETTLE_S`."""
+def _settled(state: Path, started: Collection[str], since_ms: int) -> Status:
+    """Give the status when all is well, or what it is after `SETTLE_S`.
+
+    But not before each of those `started` has ended or been heard: for a while the cluster takes
+    the last heartbeat of a node's earlier process for a sign of life.
+    """
     began = time.monotonic()
     while True:
         try:
@@ -338,7 +345,10 @@ def _settled(state: Path) -> Status:
             if time.monotonic() > began + READY_S:
                 raise
             continue
-        if found.health == "ok" or time.monotonic() > began + SETTLE_S:
+        heard = {n.name for n in found.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
+        awaited = any(name not in heard and processes.running(state / name) for name in started)
+        patience_s = HEARD_S if awaited else 0.0 if found.health == "ok" else SETTLE_S
+        if time.monotonic() >= began + patience_s:
             return found
         time.sleep(0.2)
 
