@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 
 import msgspec
 
@@ -119,8 +119,8 @@ class Directories:
 
     async def pages(
         self, ino: int, *, plain: bool = False, caller: Caller | None = None
-    ) -> AsyncIterator[list[Listed]]:
-        """Give all entries of a directory, page by page; to be read to the end.
+    ) -> AsyncGenerator[list[Listed], None]:
+        """Give all entries of a directory, page by page; to be read to the end, or closed.
 
         `plain`: see `readdir`. Raises ENOTDIR, EACCES.
         """

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from cfs.net.http.head import CONTINUE, Head
-from cfs.net.http.message import BadRequest
+from cfs.net.http.message import BadRequest, CutOff
 from cfs.net.http.stream import Gone, Stream
 
 LINE_BYTES_MAX = 4096
@@ -147,5 +147,4 @@ class StreamBody:
 
 
 def _broken(error: Gone) -> BadRequest:
-    status, so = (408, "too slow") if error.slow else (400, "cut off")
-    return BadRequest(status, f"the body is {so}")
+    return BadRequest(408, "the body is too slow") if error.slow else CutOff()

@@ -24,6 +24,13 @@ class BadRequest(CfsError):
         self.status = status
 
 
+class CutOff(BadRequest):
+    """The peer left before the end of its body."""
+
+    def __init__(self) -> None:
+        super().__init__(400, "the body is cut off")
+
+
 class Body(Protocol):
     """The bytes that follow a head. Who does not read them lets the connection end."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, NoSpace, Refused, Retryable
-from cfs.net.http.message import BadRequest
+from cfs.net.http.message import BadRequest, CutOff
 
 STATUS: dict[str, int] = {
     "AccessControlListNotSupported": 400,
@@ -105,6 +105,8 @@ def translated(error: CfsError) -> S3Error:
     """Give what a failure of the file system is in S3's words."""
     if isinstance(error, S3Error):
         return error
+    if isinstance(error, CutOff):
+        return S3Error("IncompleteBody", str(error))
     if isinstance(error, BadRequest):
         return by_http_status(error.status, str(error))
     if isinstance(error, FsError):

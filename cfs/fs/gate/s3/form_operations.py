@@ -52,8 +52,8 @@ class FormOperations:
         if "tagging" in fields:
             notes.tags = read_tags(key_of(fields["tagging"]))
         bucket = await self._buckets.open(ask, writes=True)
-        find = await self._versions.begin(bucket, key, notes)
-        stored = await self._writer.put(find, Payload(request, None, md5=True), notes, {})
+        goal = await self._versions.begin(bucket, key, notes)
+        stored = await self._writer.put(goal, Payload(request, None, md5=True), notes, {})
         return _answer(ask, stored.notes.etag, version_header(stored.notes))
 
 

@@ -23,9 +23,9 @@ from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, parse_range, read
 from cfs.fs.gate.s3.tagging import check_tags, read_tags, tag_elements
-from cfs.fs.gate.s3.tree import Bucket, Found, Tree, anew
+from cfs.fs.gate.s3.tree import Bucket, Found, Goal, Tree, anew
 from cfs.fs.gate.s3.versions import NULL, Versions
-from cfs.fs.gate.s3.writing import SMALL_BYTES, FindSpot, Stored, Writer
+from cfs.fs.gate.s3.writing import SMALL_BYTES, Stored, Writer
 from cfs.net.http.message import Response
 
 META = "x-amz-meta-"
@@ -112,8 +112,8 @@ class ObjectOperations:
         notes = noted(told(ask))
         bucket = await self._buckets.open(ask, writes=True)
         payload = Payload(ask.request, ask.signed, md5=True)
-        find = await self.versions.begin(bucket, ask.key, notes)
-        stored = await self._writer.put(find, payload, notes, ask.headers)
+        goal = await self.versions.begin(bucket, ask.key, notes)
+        stored = await self._writer.put(goal, payload, notes, ask.headers)
         headers = {"etag": f'"{stored.notes.etag}"', **checksum_headers(stored.notes)}
         return Response(headers=headers | version_header(stored.notes))
 
@@ -133,8 +133,8 @@ class ObjectOperations:
         after.parts, after.part_sums = notes.parts, notes.part_sums
         after.composite = notes.composite
         bucket = await self._buckets.open(ask, writes=True)
-        find = await self.versions.begin(bucket, ask.key, after)
-        stored = await self._copy(bucket, ask, found, after, find)
+        goal = await self.versions.begin(bucket, ask.key, after)
+        stored = await self._copy(bucket, ask, found, after, goal)
         answer = xml(
             "CopyObjectResult",
             [
@@ -160,19 +160,19 @@ class ObjectOperations:
         return found, notes, (bucket.name, key, version)
 
     async def _copy(
-        self, bucket: Bucket, ask: Ask, found: Found, notes: Notes, find: FindSpot
+        self, bucket: Bucket, ask: Ask, found: Found, notes: Notes, goal: Goal
     ) -> Stored:
         size = size_of(found.attr)
         if size <= SMALL_BYTES:
             data = await read(self.files, found, bucket.visitor, Span(0, size)) if size else b""
             assert isinstance(data, bytes)
-            return await self._writer.put_bytes(find, data, notes, ask.headers)
+            return await self._writer.put_bytes(goal, data, notes, ask.headers)
 
         async def fill(handle: int) -> Notes:
             await copy_span(self.files, found, bucket, handle, 0, Span(0, size))
             return notes
 
-        return await self._writer.put_filled(find, fill, ask.headers)
+        return await self._writer.put_filled(goal, fill, ask.headers)
 
     # --- what is known beside the bytes
 

@@ -72,6 +72,17 @@ class Spot(NamedTuple):
     """Sees to what is replaced, before that loses its name."""
 
 
+class Goal(NamedTuple):
+    """How to get to the spot of an object; asked again when others have changed the way."""
+
+    find: Callable[[], Awaitable[Spot]]
+    """Gives the spot, and makes the directories that lead there."""
+    near: Callable[[], Awaitable[Spot]] | None = None
+    """Gives it without making any; see `Tree.near`. None: `find` makes none that shows."""
+    leave: Callable[[], Awaitable[None]] | None = None
+    """Removes what `find` has made, if no object came."""
+
+
 class Found(NamedTuple):
     """An object."""
 
@@ -144,13 +155,13 @@ class Tree:
             parent = attr.ino
         return tuple(way), parent
 
-    async def entries(self, ino: int) -> list[tuple[bytes, int, bool]]:
+    async def entries(self, ino: int, *, unfinished: bool = False) -> list[tuple[bytes, int, bool]]:
         """List a directory that only the gateway uses: name, inode, whether it is a directory."""
         return [
             (entry.name, entry.ino, stat.S_ISDIR(entry.kind))
             async for page in self.files.pages(ino, plain=True)
             for entry in page
-            if not entry.name.startswith(keys.UNFINISHED)
+            if unfinished or not entry.name.startswith(keys.UNFINISHED)
         ]
 
     async def _lookup(self, parent: int, name: bytes, visitor: Visitor) -> Attr | None:
@@ -170,13 +181,33 @@ class Tree:
         await anew(partial(self._check_writable, bucket, key))
 
     async def _check_writable(self, bucket: Bucket, key: bytes) -> None:
-        parent = bucket.ino
-        for name in _parts(key)[:-1]:
+        parent, _ = await self._nearest(bucket, key)
+        access.may_add(await self.files.getattr(parent), bucket.visitor.caller)
+
+    async def _nearest(self, bucket: Bucket, key: bytes) -> tuple[int, bytes]:
+        """Give the last directory that there is on the way to a key, and the key's name in it."""
+        parent, (*directories, last) = bucket.ino, _parts(key)
+        for name in directories:
             attr = await self._lookup(parent, name, bucket.visitor)
             if attr is None or not stat.S_ISDIR(attr.mode):
-                break
+                return parent, name
             parent = attr.ino
-        access.may_add(await self.files.getattr(parent), bucket.visitor.caller)
+        return parent, last
+
+    async def near(self, bucket: Bucket, key: bytes) -> Spot:
+        """Give where an object is; of a new one a directory to inherit from, and no name.
+
+        Makes nothing. Raises AccessDenied; ENOENT when something went meanwhile.
+        """
+        visitor = bucket.visitor
+        await self._check_writable(bucket, key)
+        found = await self.look(bucket, key)
+        if found is not None and stat.S_ISREG(found.attr.mode):
+            return Spot(*found.place, visitor, None if found.aside else visitor.caller)
+        parent, name = await self._nearest(bucket, key)
+        if all(map(keys.is_part, _parts(key))) and not await self._lookup(parent, name, visitor):
+            return Spot(parent, b"", visitor, visitor.caller)
+        return Spot(bucket.ino, b"", visitor, None)  # it will lie aside
 
     async def place(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is to be; its directories are there on return."""
@@ -254,23 +285,40 @@ class Tree:
             if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.ESTALE, errno.EISDIR}:
                 raise
             return False
-        await self.clear(found.way, ITSELF if found.aside else bucket.visitor)
-        if found.aside:
-            directories = _parts(key)[:-1]
-            way, _ = await self.follow(bucket.ino, directories, bucket.visitor)
-            await self.clear(way, bucket.visitor)
+        await (self.leave(bucket, key) if found.aside else self._clear_shown(bucket, found.way))
         return True
+
+    async def leave(self, bucket: Bucket, key: bytes) -> None:
+        """Clear both ways to a key: the one aside, and the one that programs see."""
+        way, _ = await self.follow(bucket.ino, keys.names_aside(key)[:-1], ITSELF)
+        await self.clear(way, ITSELF)
+        way, _ = await self.follow(bucket.ino, _parts(key)[:-1], bucket.visitor)
+        await self._clear_shown(bucket, way)
+
+    async def _clear_shown(self, bucket: Bucket, way: tuple[Place, ...]) -> None:
+        """Clear a way up to a directory that has a key of its own."""
+        for depth in range(len(way), 0, -1):
+            key = b"".join(place.name + b"/" for place in way[:depth])
+            if await self._look_aside(bucket, key) is not None:
+                return
+            if not await self._remove_if_empty(way[depth - 1], bucket.visitor):
+                return
 
     async def clear(self, way: tuple[Place, ...], visitor: Visitor) -> None:
         """Remove directories that were made for keys and are empty, innermost first."""
         for place in reversed(way):
-            try:
-                attr = await self.files.lookup(*place)
-                if attr.size or not await self.is_made(attr.ino):
-                    return
-                await self.files.rmdir(*place, caller=visitor.caller)
-            except FsError:
-                return  # somebody uses it
+            if not await self._remove_if_empty(place, visitor):
+                return
+
+    async def _remove_if_empty(self, place: Place, visitor: Visitor) -> bool:
+        try:
+            attr = await self.files.lookup(*place)
+            if attr.size or not await self.is_made(attr.ino):
+                return False
+            await self.files.rmdir(*place, caller=visitor.caller)
+        except FsError:
+            return False  # somebody uses it
+        return True
 
 
 async def anew(work: Callable[[], Awaitable[_T]]) -> _T:

@@ -70,8 +70,8 @@ class UploadOperations:
         """`UploadPart`."""
         bucket, upload = await self._open(ask, writes=True)
         payload = Payload(ask.request, ask.signed, md5=True)
-        spot = self._uploads.spot(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
-        stored = await self._writer.put(spot, payload, Notes(), {})
+        goal = self._uploads.goal(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
+        stored = await self._writer.put(goal, payload, Notes(), {})
         headers = {"etag": f'"{stored.notes.etag}"', **checksum_headers(stored.notes)}
         headers.pop("x-amz-checksum-type", None)
         return Response(headers=headers)
@@ -89,8 +89,8 @@ class UploadOperations:
             await copy_span(self._objects.files, found, bucket, handle, 0, span)
             return Notes(etag=etag)
 
-        spot = self._uploads.spot(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
-        stored = await self._writer.put_filled(spot, fill, {})
+        goal = self._uploads.goal(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
+        stored = await self._writer.put_filled(goal, fill, {})
         said = [("ETag", f'"{etag}"'), ("LastModified", xml_date(stored.attr.mtime_ns))]
         return xml("CopyPartResult", said)
 
@@ -142,7 +142,7 @@ class UploadOperations:
         return Response(status=204)
 
     async def remove_bucket(self, ask: Ask) -> Response:
-        """`DeleteBucket`: uploads that nobody ended do not keep it."""
+        """`DeleteBucket`: neither uploads that nobody ended nor `leftovers` keep it."""
         try:
             return await self._buckets.remove(ask)
         except S3Error as error:

@@ -22,15 +22,15 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.formats import UNREADABLE
 from cfs.fs.client.files import Files
-from cfs.fs.gate.s3 import checksum_join, digests, keys
+from cfs.fs.gate.s3 import checksum_join, digests, keys, leftovers
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, is_word, read_notes
 from cfs.fs.gate.s3.object_operations import copy_span
 from cfs.fs.gate.s3.reading import Span
 from cfs.fs.gate.s3.scalars import read_decimal
-from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Place, Spot, Tree, unless
+from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Goal, Place, Spot, Tree, unless
 from cfs.fs.gate.s3.versions import Versions
-from cfs.fs.gate.s3.writing import FindSpot, Stored, Writer
+from cfs.fs.gate.s3.writing import Stored, Writer
 from cfs.net.ports import Entropy
 from cfs.net.tasks import run_all
 
@@ -94,7 +94,7 @@ class Join(NamedTuple):
     upload: Upload
     parts: list[Part]
     notes: Notes
-    find: FindSpot
+    goal: Goal
 
     @property
     def is_slow(self) -> bool:
@@ -160,8 +160,8 @@ class Uploads:
 
     # --- parts
 
-    def spot(self, bucket: Bucket, upload: Upload, number: int) -> FindSpot:
-        """Give what says where a part is to be. Raises InvalidArgument."""
+    def goal(self, bucket: Bucket, upload: Upload, number: int) -> Goal:
+        """Say where a part is to be. Raises InvalidArgument."""
         if not 1 <= number <= PARTS_MAX:
             raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
 
@@ -169,7 +169,7 @@ class Uploads:
             directory = (await self.find(bucket, upload.id)).directory.ino
             return Spot(directory, b"%05d" % number, bucket.visitor, None)
 
-        return find
+        return Goal(find)
 
     async def parts(self, upload: Upload) -> list[Part]:
         """List the parts that have come, in order."""
@@ -212,7 +212,7 @@ class Uploads:
                 at += part.attr.size
             return join.notes
 
-        stored = await self._writer.put_filled(join.find, fill, conditions)
+        stored = await self._writer.put_filled(join.goal, fill, conditions)
         await self.remove(bucket, join.upload)
         return stored
 
@@ -245,24 +245,20 @@ class Uploads:
             with unless(errno.ENOENT):
                 await self._files.unlink(ino, entry[0])
 
-        await run_all(unlink, await self._tree.entries(ino), at_once=AT_ONCE)
+        await run_all(unlink, await self._tree.entries(ino, unfinished=True), at_once=AT_ONCE)
         names = [keys.ASIDE, keys.UPLOADS, upload.id.encode()]
         way, _ = await self._tree.follow(bucket.ino, names, ITSELF)
         await self._tree.clear(way, ITSELF)
         await self._files.sync_names()
 
     async def end_if_alone(self, bucket: Bucket) -> bool:
-        """End all uploads of a bucket that has nothing else; tell whether it was so."""
-        ino = bucket.ino
-        for name in (keys.ASIDE, keys.UPLOADS):
-            if (await self._files.getattr(ino)).size != 1:
-                return False
-            _, child = await self._tree.follow(ino, [name], ITSELF)
-            if child is None:
-                return False
-            ino = child
+        """End the uploads of a bucket without objects, and empty it; tell whether it was one."""
+        _, uploads = await self._tree.follow(bucket.ino, [keys.ASIDE, keys.UPLOADS], ITSELF)
+        if await leftovers.find(self._tree, bucket.ino, but=uploads) is None:
+            return False
         for upload in await self.all(bucket):
             await self.remove(bucket, upload)
+        await leftovers.remove(self._tree, bucket.ino)
         return True
 
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
@@ -29,8 +30,20 @@ from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, notes_of, read_notes
 from cfs.fs.gate.s3.settings import read_settings
-from cfs.fs.gate.s3.tree import ITSELF, TRIES, Bucket, Found, Place, Spot, Tree, anew, busy, unless
-from cfs.fs.gate.s3.writing import FindSpot, Writer
+from cfs.fs.gate.s3.tree import (
+    ITSELF,
+    TRIES,
+    Bucket,
+    Found,
+    Goal,
+    Place,
+    Spot,
+    Tree,
+    anew,
+    busy,
+    unless,
+)  # fmt: skip
+from cfs.fs.gate.s3.writing import Writer
 from cfs.net.ports import Entropy, WallClock
 
 NULL = "null"
@@ -65,7 +78,7 @@ class Versions:
         """Give an id that sorts before all earlier ones."""
         return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
 
-    async def begin(self, bucket: Bucket, key: bytes, notes: Notes) -> FindSpot:
+    async def begin(self, bucket: Bucket, key: bytes, notes: Notes) -> Goal:
         """Say where a new object is to be, and what becomes of the one there; name its version."""
         versioning = (await read_settings(self._files, bucket.ino)).versioning
         notes.id = self.new_id() if versioning == ENABLED else ""
@@ -77,7 +90,8 @@ class Versions:
             spot = await self._tree.place(bucket, key)
             return spot._replace(keep=keep) if versioning else spot
 
-        return find
+        tree = self._tree
+        return Goal(find, partial(tree.near, bucket, key), partial(tree.leave, bucket, key))
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
         """Give an object that is about to lose its name another; SUSPENDED keeps no `null`."""
@@ -182,7 +196,7 @@ class Versions:
             return Spot(directory, name.encode(), bucket.visitor, None)
 
         marker = Notes(id=version, deleted=True, etag=EMPTY)
-        await self._writer.put_bytes(find, b"", marker, {})
+        await self._writer.put_bytes(Goal(find), b"", marker, {})
         if gone is not None:
             await self._hide(bucket, key, gone.attr.ino)
         return version or NULL
@@ -194,6 +208,8 @@ class Versions:
         for _ in range(TRIES):
             found = await self._tree.look(bucket, key)
             if found is None:
+                if key.endswith(b"/"):
+                    await self._tree.leave(bucket, key)  # see `leftovers`
                 return None
             with unless(errno.ENOENT):
                 if condition is not None:

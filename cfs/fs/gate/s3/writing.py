@@ -2,9 +2,9 @@
 
 A short body is read and checked before anything changes. Then a file is made beside the place of
 the object, filled, and renamed to it; where this gateway works alone in the directory all that is
-one entry of the shard's log. A long body goes to a file without a name, which gets one when all is
-there and right. If the gateway dies, the first leaves a name that begins with `.s3~` at worst, the
-second nothing.
+one entry of the shard's log. A long body goes to a file without a name, which gets one, and the
+directories that lead there, when all is there and right. A request that fails takes those away
+again; for what a gateway leaves that dies between these steps, see `leftovers`.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
@@ -29,7 +29,7 @@ from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import TRIES, UMASK, Spot, Tree, anew, busy, unless
+from cfs.fs.gate.s3.tree import TRIES, UMASK, Goal, Spot, Tree, anew, busy, unless
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -38,8 +38,6 @@ PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
 MODE = 0o666
 
-FindSpot = Callable[[], Awaitable[Spot]]
-"""Says where an object is to be, and makes the way there; asked again when that has changed."""
 Fill = Callable[[int], Awaitable[Notes]]
 """Writes the bytes of an object to an open file; gives what is to be noted of it."""
 
@@ -62,7 +60,7 @@ class Writer:
         self._landings: list[Landing] = []
 
     async def put(
-        self, find: FindSpot, payload: Payload, notes: Notes, conditions: Mapping[str, str]
+        self, goal: Goal, payload: Payload, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
         """Store the body of a request. Raises S3Error and the error tree."""
         length = payload.length
@@ -70,24 +68,25 @@ class Writer:
             raise _too_large()
         if length is not None and length <= SMALL_BYTES:
             data = await payload.read(SMALL_BYTES)
-            return await self.put_bytes(find, data, summed(notes, payload), conditions)
+            return await self.put_bytes(goal, data, summed(notes, payload), conditions)
 
         async def fill(handle: int) -> Notes:
             await self.receive(payload, handle)
             return summed(notes, payload)
 
-        return await self.put_filled(find, fill, conditions)
+        return await self.put_filled(goal, fill, conditions)
 
     async def put_bytes(
-        self, find: FindSpot, data: bytes, notes: Notes, conditions: Mapping[str, str]
+        self, goal: Goal, data: bytes, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
         """Store a few bytes; see the module."""
-        for _ in range(TRIES):
-            spot = await find()
-            there = await self._check(spot, conditions)
-            with suppress(_Moved):
-                return await self._put_bytes(spot, there, data, notes, conditions)
-        raise busy()
+        async with _making_way(goal):
+            for _ in range(TRIES):
+                spot = await goal.find()
+                there = await self._check(spot, conditions)
+                with suppress(_Moved):
+                    return await self._put_bytes(spot, there, data, notes, conditions)
+            raise busy()
 
     async def _put_bytes(
         self, spot: Spot, there: Attr | None, data: bytes, notes: Notes,
@@ -123,33 +122,34 @@ class Writer:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
 
-    async def put_filled(self, find: FindSpot, fill: Fill, conditions: Mapping[str, str]) -> Stored:
+    async def put_filled(self, goal: Goal, fill: Fill, conditions: Mapping[str, str]) -> Stored:
         """Store what `fill` writes; see the module."""
         files = self._files
 
-        async def begin() -> tuple[Spot, Attr | None, int, Attr]:
-            spot = await find()
+        async def begin() -> tuple[int, Attr]:
+            spot = await (goal.near or goal.find)()
             there = await self._check(spot, conditions)
-            return spot, there, *await files.create_unnamed(
+            return await files.create_unnamed(
                 spot.parent, _mode(there), os.O_RDWR, uid=spot.owner.uid, gid=spot.owner.gid,
                 umask=0 if there else UMASK, caller=spot.caller,
             )  # fmt: skip
 
-        spot, there, handle, attr = await anew(begin)
+        handle, attr = await anew(begin)
         try:
             notes = await fill(handle)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
             notes.version = attr.data_version
             await files.setxattr(attr.ino, XATTR, notes.encoded())
-            for _ in range(TRIES):
-                with suppress(_Moved):
-                    await self._name(spot, attr.ino, there, conditions)
-                    await files.fsync(handle)
-                    return Stored(attr, notes)
-                spot = await find()
-                there = await self._check(spot, conditions)
-            raise busy()
+            async with _making_way(goal):
+                for _ in range(TRIES):
+                    spot = await goal.find()
+                    there = await self._check(spot, conditions)
+                    with suppress(_Moved):
+                        await self._name(spot, attr.ino, there, conditions)
+                        await files.fsync(handle)
+                        return Stored(attr, notes)
+                raise busy()
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
@@ -196,8 +196,9 @@ class Writer:
 
     async def _replaced(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
         there = None
-        with unless(errno.ENOENT):
-            there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
+        if spot.name:
+            with unless(errno.ENOENT):
+                there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
         if "if-match" in conditions or "if-none-match" in conditions:
             etag = None if there is None else (await read_notes(self._files, there)).etag
             check_write(conditions, etag)
@@ -231,6 +232,18 @@ class Writer:
             await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
         landing.trim()
         self._landings.append(landing)
+
+
+@asynccontextmanager
+async def _making_way(goal: Goal) -> AsyncIterator[None]:
+    """Leave no directory behind if no object comes."""
+    try:
+        yield
+    except BaseException:
+        if goal.leave is not None:
+            with trio.CancelScope(shield=True), suppress(CfsError):
+                await goal.leave()
+        raise
 
 
 async def _fill(payload: Payload, room: memoryview) -> int:

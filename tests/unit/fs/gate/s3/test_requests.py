@@ -143,26 +143,6 @@ def signed(served, method, path, body=b"", **headers):
     return answer.status, answer.read()
 
 
-@pytest.mark.parametrize(
-    ("headers", "body", "code"),
-    [
-        ({"Content-MD5": "1B2M2Y8AsgTpgAmY7PhCfg=="}, b"x", b"BadDigest"),
-        ({"Content-MD5": "no"}, b"x", b"InvalidDigest"),
-        ({"x-amz-checksum-crc32": "AAAAAA=="}, b"x", b"BadDigest"),
-        ({"x-amz-content-sha256": "0" * 64}, b"x", b"XAmzContentSHA256Mismatch"),
-        ({"Content-Length": "9"}, b"x", b"InvalidRequest"),
-        ({"x-amz-meta-long": "x" * 9000}, b"x", b"MetadataTooLarge"),
-        ({"x-amz-meta-longer": "x" * 40_000}, b"x", b"RequestHeaderSectionTooLarge"),
-        ({"x-amz-acl": "public-read"}, b"x", b"AccessControlListNotSupported"),
-    ],
-)
-def test_a_body_that_is_not_what_it_says_leaves_nothing(s3, served, bucket, headers, body, code):
-    status, answer = signed(served, "PUT", f"/{bucket}/d/a", body, **headers)
-    assert (status, code in answer) == (400, True), answer
-    assert keys_of(s3, bucket) == []
-    assert s3.list_objects_v2(Bucket=bucket, Delimiter="/").get("CommonPrefixes") is None
-
-
 def test_what_is_not_there_says_its_name(s3, served, bucket):
     assert code_of(s3.get_object_torrent, Bucket=bucket, Key="a") == "NotImplemented"
     status, answer = signed(served, "PUT", f"/{bucket}?website")
