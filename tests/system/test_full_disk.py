@@ -40,7 +40,7 @@ class Image:
     def fill(self):
         """Take every block that is left; give the file that holds them."""
         filler = self.mount / "filler"
-        with filler.open("wb", buffering=0) as file:
+        with filler.open("ab", buffering=0) as file:
             write_until_full(file, MIB, 1 << 20)
             write_until_full(file, 4096, 1 << 20)
         return filler
@@ -193,15 +193,21 @@ def test_a_metadata_node_with_a_full_disk_keeps_nothing_and_goes_on_when_there_i
 ):
     filler = images["meta3"].fill()
     made = []
-    for number in range(full(3000, 200)):
-        path = cluster.mount / f"name-{number}"
-        path.write_bytes(b"%d" % number)
-        made.append(path)
-        if number % 50 == 0:
-            descriptor = os.open(cluster.mount, os.O_RDONLY)
-            os.fsync(descriptor)
-            os.close(descriptor)
-    until(lambda: _said_full(cluster), seconds=60 * LENIENT, what="the status says so")
+
+    def work():
+        """The node may have room in its files still, and ext4 gives back what it had set aside."""
+        images["meta3"].fill()
+        for number in range(len(made), len(made) + full(3000, 200)):
+            path = cluster.mount / f"name-{number}"
+            path.write_bytes(b"%d" % number)
+            made.append(path)
+            if number % 50 == 0:
+                descriptor = os.open(cluster.mount, os.O_RDONLY)
+                os.fsync(descriptor)
+                os.close(descriptor)
+        return _said_full(cluster)
+
+    until(work, seconds=60 * LENIENT, what=lambda: f"it is said: {cluster.status()['problems']}")
     remount(cluster)
     for number, path in enumerate(made):
         assert path.read_bytes() == b"%d" % number
