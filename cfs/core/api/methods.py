@@ -2,9 +2,9 @@
 
 To add one: its messages in a module beside this one, a row here, its function in the `handlers` of
 a service, most often `cfs.fs.meta.service`, `cfs.fs.root.service` or `cfs.fs.store.service`;
-`cfs.cli.meta_node` and `cfs.cli.storage_node` join those of all services. Earlier releases end the
-connection at a method they do not know: it comes with a line in `cfs.core.levels.TABLE`, and is
-called only when the cluster's map has that level.
+`cfs.cli.meta_node` and `cfs.cli.storage_node` join those of all services. A node ends the
+connection at a method it does not know: so one comes with a line in `cfs.core.levels.TABLE`, and
+is called only when the cluster's map has that level.
 
 Authorisation is by the role in the caller's certificate, checked before the message is decoded.
 `idempotent` methods may be sent again after a lost connection without asking; others carry their
@@ -38,7 +38,7 @@ from cfs.core.formats import Format
 
 _FORMAT = Format(
     "a request or its answer",
-    "fields that are not known are passed over, an unknown method is refused",
+    "fields that are not known are passed over, unknown methods end the connection",
     levels=(),
 )
 _META, _STORAGE, _ADMIN = Role.META, Role.STORAGE, Role.ADMIN

@@ -41,11 +41,12 @@ BLAKE2b-64; its cookie is `(hash58 << 4 | slot) + 3`: above the reserved 0 (star
 
 To add a record:
 
-1. Its key here; its struct and `Codec` in `records`; its bytes in a golden test.
+1. Its key here; its struct and `Codec` in `records`; its bytes in
+   `tests/unit/core/meta/test_meta_records.py`.
 2. A command that writes it, with a new `LEVEL`, in `commands` and its union `Command`; it results
    in `Done`, or in a new member of `results.Result`. Its function in `shard._RUN`. A leader
-   proposes it by `LedShard.propose`.
-3. A line for that level in `cfs.core.levels.TABLE`: its number, and what it brings.
+   proposes it by `LedShard.propose`; by `LedShard.work` if it changes files for no client.
+3. A line for that level in `cfs.core.levels.TABLE`, which has one level a release.
 
 A second site gets the kinds of `mirror.SHARED`; snapshots show those of `versions._VERSIONED`. The
 root group has its keys and records in `cfs.core.root.records`.

@@ -4,10 +4,11 @@ Leaders read the table to know what to latch and to recall, replicas to apply, c
 of their caches an operation under way makes uncertain, and what its answer must have. To add one:
 
 1. Its message in `cfs.core.api.meta`, with a new `LEVEL`, and its name in `ClientOp` there.
-2. A line for that level in `cfs.core.levels.TABLE`.
-3. A row here.
-4. The client sends it by `Session.mutate`, as `cfs.fs.client.attributes` does, if `Router.level()`
-   has reached that level: below it the leader has the client come again until its deadline.
+2. A line for that level in `cfs.core.levels.TABLE`, which has one level a release.
+3. A row here; the function that applies it in the module of its subject, beside this one.
+4. The client sends it by `Session.mutate` (as in `cfs.fs.client.attributes`), but only if
+   `Router.level()` has reached that level: below it the leader has the client come again until its
+   deadline.
 
 One on names in several shards has a case in `cfs.fs.meta.transactions.plan`; one after which the
 leader has work to do, in `cfs.fs.meta.shard.mutation`.
