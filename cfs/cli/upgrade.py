@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +16,8 @@ from cfs.core.api import admin
 
 app = typer.Typer(help="See where an upgrade stands, and finish it.", no_args_is_help=True)
 
+STARTING_S = 15.0
+"""A node that is not heard of may just have been started: systemd returns before it serves."""
 TAKEN_ON_S = 30.0
 PAUSE_S = 0.5
 
@@ -42,12 +45,20 @@ def finish(
 
 def raise_level(directory: Path, *, shut_out: bool = False) -> admin.Standing:
     """Raise the level, and wait for a while until every node is at it. Raises Refused."""
-    found = ask_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
-    until = time.monotonic() + TAKEN_ON_S
-    while found.behind and time.monotonic() < until:
-        time.sleep(PAUSE_S)
+    _wait(directory, STARTING_S, lambda found: bool(found.away) and found.level < found.newest)
+    ask_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
+    return _wait(directory, TAKEN_ON_S, lambda found: bool(found.behind))
+
+
+def _wait(
+    directory: Path, most_s: float, as_long_as: Callable[[admin.Standing], bool]
+) -> admin.Standing:
+    until = time.monotonic() + most_s
+    while True:
         found = ask_admin(directory, admin.UpgradeStatus())
-    return found
+        if not as_long_as(found) or time.monotonic() >= until:
+            return found
+        time.sleep(PAUSE_S)
 
 
 def _show(found: admin.Standing, *, as_json: bool) -> None:

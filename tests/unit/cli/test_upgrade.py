@@ -1,0 +1,28 @@
+"""`cfs admin upgrade finish` right after a node was started."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+from cfs.cli import upgrade
+from cfs.core.api import admin
+
+
+def standing(level: int, *away: str) -> admin.Standing:
+    return admin.Standing(level=level, newest=3, older=(), away=away, mounts=(), behind=())
+
+
+def test_a_node_that_is_starting_is_waited_for() -> None:
+    answers = [standing(1, "a-disk"), standing(1, "a-disk"), standing(1), standing(3), standing(3)]
+    ask = mock.Mock(side_effect=answers)
+    with mock.patch.multiple(upgrade, ask_admin=ask, PAUSE_S=0):
+        assert upgrade.raise_level(Path("admin")).level == 3
+    assert ask.call_args_list[3].args[1] == admin.UpgradeFinish()
+
+
+def test_one_that_stays_away_is_left_to_the_cluster_to_refuse() -> None:
+    ask = mock.Mock(return_value=standing(1, "a-disk"))
+    with mock.patch.multiple(upgrade, ask_admin=ask, STARTING_S=0):
+        upgrade.raise_level(Path("admin"))
+    assert ask.call_args_list[1].args[1] == admin.UpgradeFinish()
