@@ -53,18 +53,23 @@ def is_over(record: JobRecord) -> bool:
     return record.state in _OVER
 
 
+def refuse_twice(known: list[JobRecord], key: str) -> None:
+    """Raise Refused, and name it, if a job with this key is not over."""
+    for other in known:
+        if key and other.key == key and not is_over(other):
+            raise Refused(
+                f"job {other.number} ({other.kind}) does that already and is {other.state}: "
+                f"cfs admin job attach {other.number}"
+            )
+
+
 def start(kv: Writer, command: commands.StartJob) -> int:
     """Remember a new job; forgets the oldest of those that are over."""
     if len(msgspec.msgpack.encode(command.spec)) > SPEC_BYTES_MAX or command.rate < 0:
         raise Malformed(f"a {command.kind} job with an impossible spec or rate")
     known = read_jobs(kv)
     active = [j for j in known if not is_over(j)]
-    for other in active:
-        if command.key and other.key == command.key:
-            raise Refused(
-                f"job {other.number} ({other.kind}) does that already and is {other.state}: "
-                f"cfs admin job attach {other.number}"
-            )
+    refuse_twice(known, command.key)
     if len(active) >= ACTIVE_MAX:
         raise Refused(f"{len(active)} jobs are not over: cancel some first")
     over = [j for j in known if is_over(j)]

@@ -103,6 +103,10 @@ class RootReplica:
         assert isinstance(result, commands.Result)
         return result.unwrap()
 
+    async def settle(self) -> None:
+        """Return once all that was proposed before is applied, or never will be; as `propose`."""
+        await self.propose(commands.SetStates(changes=()))
+
     def cluster(self) -> ClusterRecord:
         """Read the cluster's record. Raises Unavailable before it is there."""
         record = records.get(self.state, ClusterRecord, records.CLUSTER_KEY)

@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.api.admin import Job
 from cfs.core.api.root import WorkerStatus
-from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotLeader, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotLeader, Refused, Retryable
 from cfs.core.root import commands, jobs
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.jobs.jobs import JobContext, JobKind
@@ -95,7 +95,12 @@ class Jobs:
         job with the same key is not over.
         """
         kind = self._kind(kind_name)
-        kind.check(spec)
+        try:
+            kind.check(spec)
+        except Refused:  # this may be a repetition, and the first attempt in the log still
+            await self._replica.settle()
+            jobs.refuse_twice(jobs.read_jobs(self._replica.state), kind.key(spec))
+            raise
         number = await self._replica.propose(
             commands.StartJob(
                 kind=kind_name,

@@ -242,3 +242,31 @@ def test_only_the_newest_that_are_over_are_remembered() -> None:
         assert known[-1].number == number
 
     play(story)
+
+
+def test_a_start_that_is_repeated_is_not_denied_while_the_first_is_in_the_log() -> None:
+    async def story(world: World, jobs: Jobs) -> None:
+        reasons: list[str] = []
+        in_order, plain = trio.Lock(), world.replica.propose
+
+        def check(_spec: dict[str, Any]) -> None:
+            if reasons:
+                raise Refused(reasons[0])
+
+        async def slowly(command: Any) -> int:
+            async with in_order:
+                await trio.sleep(1)
+                return await plain(command)
+
+        jobs.register(JobKind(name="drain", run=world.run, key=_key, check=check))
+        world.replica.propose = slowly  # type: ignore[method-assign]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: jobs.start("drain", {"key": "a"}, started_by="ann"))
+            await trio.sleep(0.1)
+            reasons.append("the node is down")
+            with pytest.raises(Refused, match=r"job 1 \(drain\) does that already"):
+                await jobs.start("drain", {"key": "a"}, started_by="ann")
+            with pytest.raises(Refused, match="the node is down"):
+                await jobs.start("drain", {"key": "b"}, started_by="ann")
+
+    play(story)
