@@ -9,6 +9,8 @@ another replica, or without a leader now.
 from __future__ import annotations
 
 import shutil
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -23,6 +25,9 @@ from cfs.core.errors import Refused
 from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.root.member.directory import NodeDirectory
 
+ELECTED_S = 10.0
+"""The node's own end may have caused elections; their winners are known a heartbeat later."""
+PAUSE_S = 0.5
 _PARTS = ("wal", "state")
 
 
@@ -41,7 +46,7 @@ def rebuild_meta(
     pid = processes.running(directory)
     if pid is not None:
         raise Refused(f"{member.name} runs (process {pid}): stop it first")
-    terms = begin_terms(fetch(directory), member.node_id)
+    terms = terms_once_led(directory, member.node_id)
     home.write_rebuilding(terms, begins_empty=True)
     (directory / NOTE_NAME).unlink(missing_ok=True)  # of the log that goes now
     for part in _PARTS:
@@ -58,6 +63,16 @@ def rebuild_meta(
         f"next: cfs serve meta --dir {directory}",
         as_json=as_json, name=member.name, replicas=len(terms),
     )  # fmt: skip
+
+
+def terms_once_led(directory: Path, node_id: int) -> dict[int, int]:
+    """Give `begin_terms`; what keeps the node from beginning has `ELECTED_S` to pass."""
+    until = time.monotonic() + ELECTED_S
+    while time.monotonic() < until:
+        with suppress(Refused):
+            return begin_terms(fetch(directory), node_id)
+        time.sleep(PAUSE_S)
+    return begin_terms(fetch(directory), node_id)
 
 
 def begin_terms(status: Status, node_id: int) -> dict[int, int]:
