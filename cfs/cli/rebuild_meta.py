@@ -9,8 +9,6 @@ another replica, or without a leader now.
 from __future__ import annotations
 
 import shutil
-import time
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -19,6 +17,7 @@ import typer
 from cfs.cli import processes
 from cfs.cli.report import Json, report
 from cfs.cli.status import fetch
+from cfs.cli.waiting import ask_while
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
@@ -27,7 +26,6 @@ from cfs.fs.root.member.directory import NodeDirectory
 
 ELECTED_S = 10.0
 """The node's own end may have caused elections; their winners are known a heartbeat later."""
-PAUSE_S = 0.5
 _PARTS = ("wal", "state")
 
 
@@ -66,13 +64,15 @@ def rebuild_meta(
 
 
 def terms_once_led(directory: Path, node_id: int) -> dict[int, int]:
-    """Give `begin_terms`; what keeps the node from beginning has `ELECTED_S` to pass."""
-    until = time.monotonic() + ELECTED_S
-    while time.monotonic() < until:
-        with suppress(Refused):
-            return begin_terms(fetch(directory), node_id)
-        time.sleep(PAUSE_S)
-    return begin_terms(fetch(directory), node_id)
+    """Give `begin_terms`, after waiting up to `ELECTED_S` for leaders that can be elected."""
+
+    def electing(status: Status) -> bool:
+        mine = [group for group in status.map.groups if node_id in group.voters]
+        if any(len(group.voters) == 1 for group in mine):
+            return False
+        return not _led_by_others(status, node_id).issuperset(group.group for group in mine)
+
+    return begin_terms(ask_while(lambda: fetch(directory), electing, ELECTED_S), node_id)
 
 
 def begin_terms(status: Status, node_id: int) -> dict[int, int]:
@@ -81,12 +81,10 @@ def begin_terms(status: Status, node_id: int) -> dict[int, int]:
     Raises Refused when one of them cannot be had from others now.
     """
     terms: dict[int, int] = {}
-    leads: set[int] = set()
     for node in status.nodes:
         for load in node.heartbeat.groups if node.heartbeat is not None else ():
             terms[load.group] = max(terms.get(load.group, 0), load.term)
-            if load.role == "leader" and node.node_id != node_id and node.state == "in":
-                leads.add(load.group)
+    leads = _led_by_others(status, node_id)
     found: dict[int, int] = {}
     for group in status.map.groups:
         if node_id not in group.voters:
@@ -101,3 +99,13 @@ def begin_terms(status: Status, node_id: int) -> dict[int, int]:
             )
         found[group.group] = terms[group.group]
     return found
+
+
+def _led_by_others(status: Status, node_id: int) -> set[int]:
+    return {
+        load.group
+        for node in status.nodes
+        if node.heartbeat is not None and node.node_id != node_id and node.state == "in"
+        for load in node.heartbeat.groups
+        if load.role == "leader"
+    }

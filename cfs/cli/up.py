@@ -347,8 +347,9 @@ def _settled(state: Path, started: Collection[str], since_ms: int) -> Status:
             continue
         heard = {n.name for n in found.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
         awaited = any(name not in heard and processes.running(state / name) for name in started)
-        patience_s = HEARD_S if awaited else 0.0 if found.health == "ok" else SETTLE_S
-        if time.monotonic() >= began + patience_s:
+        if found.health == "ok" and not awaited:
+            return found
+        if time.monotonic() >= began + (HEARD_S if awaited else SETTLE_S):
             return found
         time.sleep(0.2)
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +11,7 @@ import typer
 
 from cfs.cli.jobs import ADMIN, Directory, ask_admin
 from cfs.cli.report import Json
+from cfs.cli.waiting import ask_while
 from cfs.core.api import admin
 
 app = typer.Typer(help="See where an upgrade stands, and finish it.", no_args_is_help=True)
@@ -19,7 +19,6 @@ app = typer.Typer(help="See where an upgrade stands, and finish it.", no_args_is
 STARTING_S = 15.0
 """A node that is not heard of may just have been started: systemd returns before it serves."""
 TAKEN_ON_S = 30.0
-PAUSE_S = 0.5
 
 
 @app.command()
@@ -45,20 +44,10 @@ def finish(
 
 def raise_level(directory: Path, *, shut_out: bool = False) -> admin.Standing:
     """Raise the level, and wait for a while until every node is at it. Raises Refused."""
-    _wait(directory, STARTING_S, lambda found: bool(found.away) and found.level < found.newest)
+    standing = partial(ask_admin, directory, admin.UpgradeStatus())
+    ask_while(standing, lambda found: bool(found.away) and found.level < found.newest, STARTING_S)
     ask_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
-    return _wait(directory, TAKEN_ON_S, lambda found: bool(found.behind))
-
-
-def _wait(
-    directory: Path, most_s: float, as_long_as: Callable[[admin.Standing], bool]
-) -> admin.Standing:
-    until = time.monotonic() + most_s
-    while True:
-        found = ask_admin(directory, admin.UpgradeStatus())
-        if not as_long_as(found) or time.monotonic() >= until:
-            return found
-        time.sleep(PAUSE_S)
+    return ask_while(standing, lambda found: bool(found.behind), TAKEN_ON_S)
 
 
 def _show(found: admin.Standing, *, as_json: bool) -> None:

@@ -3,13 +3,35 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
-from cfs.cli import rebuild_meta
+import pytest
+
+from cfs.cli import rebuild_meta, waiting
 from cfs.core.errors import Refused
 
 
+def status(role: str, *voters: int) -> SimpleNamespace:
+    """Give what is known of one shard, in which node 1 has that role."""
+    heartbeat = SimpleNamespace(groups=[SimpleNamespace(group=2, term=7, role=role)])
+    return SimpleNamespace(
+        nodes=[SimpleNamespace(node_id=1, state="in", heartbeat=heartbeat)],
+        map=SimpleNamespace(groups=[SimpleNamespace(group=2, voters=voters)]),
+    )
+
+
+def terms_after(*answers: SimpleNamespace) -> dict[int, int]:
+    """Give where node 2 begins; it may ask no more often than there are answers."""
+    fetch = mock.Mock(side_effect=answers)
+    with mock.patch.object(rebuild_meta, "fetch", fetch), mock.patch.object(waiting, "PAUSE_S", 0):
+        return rebuild_meta.terms_once_led(Path("meta2"), 2)
+
+
 def test_an_election_is_waited_for() -> None:
-    terms = mock.Mock(side_effect=[Refused("shard 1 has no leader now"), {2: 7}])
-    with mock.patch.multiple(rebuild_meta, begin_terms=terms, fetch=mock.Mock(), PAUSE_S=0):
-        assert rebuild_meta.terms_once_led(Path("meta2"), 2) == {2: 7}
+    assert terms_after(status("candidate", 1, 2, 3), status("leader", 1, 2, 3)) == {2: 7}
+
+
+def test_the_only_replica_is_refused_at_once() -> None:
+    with pytest.raises(Refused, match="shard 1 has no other replica"):
+        terms_after(status("follower", 2))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
-from cfs.cli import upgrade
+from cfs.cli import upgrade, waiting
 from cfs.core.api import admin
 
 
@@ -16,7 +16,7 @@ def standing(level: int, *away: str) -> admin.Standing:
 def test_a_node_that_is_starting_is_waited_for() -> None:
     answers = [standing(1, "a-disk"), standing(1, "a-disk"), standing(1), standing(3), standing(3)]
     ask = mock.Mock(side_effect=answers)
-    with mock.patch.multiple(upgrade, ask_admin=ask, PAUSE_S=0):
+    with mock.patch.object(upgrade, "ask_admin", ask), mock.patch.object(waiting, "PAUSE_S", 0):
         assert upgrade.raise_level(Path("admin")).level == 3
     assert ask.call_args_list[3].args[1] == admin.UpgradeFinish()
 
