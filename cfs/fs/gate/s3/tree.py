@@ -178,21 +178,23 @@ class Tree:
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> None:
         """Refuse a key whose object the visitor may not make or remove. Raises AccessDenied."""
-        await anew(partial(self._check_writable, bucket, key))
+        await anew(partial(self._writable, bucket, key))
 
-    async def _check_writable(self, bucket: Bucket, key: bytes) -> None:
-        parent, _ = await self._nearest(bucket, key)
-        access.may_add(await self.files.getattr(parent), bucket.visitor.caller)
+    async def _writable(self, bucket: Bucket, key: bytes) -> Place:
+        """Give `_nearest`, if the visitor may add to that directory."""
+        nearest = await self._nearest(bucket, key)
+        access.may_add(await self.files.getattr(nearest.parent), bucket.visitor.caller)
+        return nearest
 
-    async def _nearest(self, bucket: Bucket, key: bytes) -> tuple[int, bytes]:
+    async def _nearest(self, bucket: Bucket, key: bytes) -> Place:
         """Give the last directory that there is on the way to a key, and the key's name in it."""
         parent, (*directories, last) = bucket.ino, _parts(key)
         for name in directories:
             attr = await self._lookup(parent, name, bucket.visitor)
             if attr is None or not stat.S_ISDIR(attr.mode):
-                return parent, name
+                return Place(parent, name)
             parent = attr.ino
-        return parent, last
+        return Place(parent, last)
 
     async def near(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is; of a new one a directory to inherit from, and no name.
@@ -200,11 +202,10 @@ class Tree:
         Makes nothing. Raises AccessDenied; ENOENT when something went meanwhile.
         """
         visitor = bucket.visitor
-        await self._check_writable(bucket, key)
+        parent, name = await self._writable(bucket, key)
         found = await self.look(bucket, key)
         if found is not None and stat.S_ISREG(found.attr.mode):
             return Spot(*found.place, visitor, None if found.aside else visitor.caller)
-        parent, name = await self._nearest(bucket, key)
         if all(map(keys.is_part, _parts(key))) and not await self._lookup(parent, name, visitor):
             return Spot(parent, b"", visitor, visitor.caller)
         return Spot(bucket.ino, b"", visitor, None)  # it will lie aside
@@ -229,7 +230,7 @@ class Tree:
                 taken = await self._look_aside(bucket, key) is not None
             if not taken:
                 return Spot(parent, last, visitor, visitor.caller)
-        await self._check_writable(bucket, key)  # nobody checks where only the gateway looks
+        await self._writable(bucket, key)  # nobody checks where only the gateway looks
         *directories, last = keys.names_aside(key)
         return Spot(await self._enter_aside(bucket, directories), last, visitor, None)
 
@@ -298,23 +299,28 @@ class Tree:
     async def _clear_shown(self, bucket: Bucket, way: tuple[Place, ...]) -> None:
         """Clear a way up to a directory that has a key of its own."""
         for depth in range(len(way), 0, -1):
-            key = b"".join(place.name + b"/" for place in way[:depth])
-            if await self._look_aside(bucket, key) is not None:
+            place, key = way[depth - 1], b"".join(step.name + b"/" for step in way[:depth])
+            if not await self._is_unused(place) or await self._look_aside(bucket, key) is not None:
                 return
-            if not await self._remove_if_empty(way[depth - 1], bucket.visitor):
+            if not await self._rmdir(place, bucket.visitor):
                 return
 
     async def clear(self, way: tuple[Place, ...], visitor: Visitor) -> None:
         """Remove directories that were made for keys and are empty, innermost first."""
         for place in reversed(way):
-            if not await self._remove_if_empty(place, visitor):
+            if not (await self._is_unused(place) and await self._rmdir(place, visitor)):
                 return
 
-    async def _remove_if_empty(self, place: Place, visitor: Visitor) -> bool:
+    async def _is_unused(self, place: Place) -> bool:
+        """Tell whether a directory was made for keys and is empty."""
         try:
             attr = await self.files.lookup(*place)
-            if attr.size or not await self.is_made(attr.ino):
-                return False
+            return not attr.size and await self.is_made(attr.ino)
+        except FsError:
+            return False  # it has gone
+
+    async def _rmdir(self, place: Place, visitor: Visitor) -> bool:
+        try:
             await self.files.rmdir(*place, caller=visitor.caller)
         except FsError:
             return False  # somebody uses it

@@ -42,7 +42,7 @@ from cfs.fs.gate.s3.tree import (
     anew,
     busy,
     unless,
-)  # fmt: skip
+)
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.ports import Entropy, WallClock
 

@@ -80,12 +80,23 @@ class Writer:
         self, goal: Goal, data: bytes, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
         """Store a few bytes; see the module."""
+        return await self._settle(
+            goal,
+            conditions,
+            lambda spot, there: self._put_bytes(spot, there, data, notes, conditions),
+        )
+
+    async def _settle(
+        self, goal: Goal, conditions: Mapping[str, str],
+        store: Callable[[Spot, Attr | None], Awaitable[Stored]],
+    ) -> Stored:  # fmt: skip
+        """Store at the goal, in place of what is there; anew when that has moved meanwhile."""
         async with _making_way(goal):
             for _ in range(TRIES):
                 spot = await goal.find()
                 there = await self._check(spot, conditions)
                 with suppress(_Moved):
-                    return await self._put_bytes(spot, there, data, notes, conditions)
+                    return await store(spot, there)
             raise busy()
 
     async def _put_bytes(
@@ -141,15 +152,13 @@ class Writer:
             attr = await files.getattr(attr.ino)
             notes.version = attr.data_version
             await files.setxattr(attr.ino, XATTR, notes.encoded())
-            async with _making_way(goal):
-                for _ in range(TRIES):
-                    spot = await goal.find()
-                    there = await self._check(spot, conditions)
-                    with suppress(_Moved):
-                        await self._name(spot, attr.ino, there, conditions)
-                        await files.fsync(handle)
-                        return Stored(attr, notes)
-                raise busy()
+
+            async def name(spot: Spot, there: Attr | None) -> Stored:
+                await self._name(spot, attr.ino, there, conditions)
+                await files.fsync(handle)
+                return Stored(attr, notes)
+
+            return await self._settle(goal, conditions, name)
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
