@@ -74,6 +74,8 @@ class History:
     def begin(self, client: str, object_: str, kind: str, *args: Any) -> Op:
         op = Op(len(self.ops), client, object_, kind, args, self.clock.now)
         self.ops.append(op)
+        if op.changes:
+            self._open.setdefault((client, object_), [])
         self.trace.line(f"op {op}")
         return op
 
@@ -123,16 +125,20 @@ class History:
                 self._open[key] = [op for op in open_ if not op.durable]
 
     def lost(self, client: str, object_: str | None = None, *, ended: bool = False) -> None:
-        """A client died, lost its session or was told of a loss: the rest may be gone."""
+        """A client died, lost its session or was told of a loss: the rest may be gone.
+
+        So may a change that is under way: it can show to its client before its fsync returns.
+        """
         for key, chain in list(self._open.items()):
             if key[0] != client or object_ not in (None, key[1]):
                 continue
-            for op in self.ops:
-                if (op.client, op.object) == key and op.result is None:
-                    op.doubtful = True
-            if not chain:
+            unanswered = [o for o in self.ops if (o.client, o.object) == key and o.result is None]
+            for op in unanswered:
+                op.doubtful = True
+            gone = chain + [o for o in unanswered if o.changes and not (o.optional or o.dropped)]
+            if not gone:
                 continue
-            first = min((op.invoke, op.index) for op in chain)
+            first = min((op.invoke, op.index) for op in gone)
             before: Op | None = None
             for op in chain:
                 earlier = [o for o in chain if o.ret <= op.invoke and o.index < op.index]
