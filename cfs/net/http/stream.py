@@ -11,13 +11,14 @@ import contextlib
 import socket
 import ssl
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 import trio
 
 from cfs.core.errors import CfsError
 from cfs.net.http.message import Buffer
-from cfs.net.tls import shake_hands
+from cfs.net.tls import RECORD_BYTES, shake_hands
 
 STALL_S = 30.0
 """A peer that takes or gives nothing for so long is given up."""
@@ -26,6 +27,8 @@ RATE_MIN = 1024
 PIECE_BYTES = 256 << 10
 """A piece is one call of OpenSSL, or of the kernel: others wait no longer."""
 CALLS_PER_TURN = 16
+
+_ReadRecord = Callable[[int, memoryview], int]
 
 
 class Gone(CfsError):
@@ -51,8 +54,7 @@ class Stream:
         self._calls = 0
         self._read: Callable[[memoryview], int] = sock.recv_into
         if isinstance(sock, ssl.SSLSocket):
-            read = cast("Callable[[int, memoryview], int]", sock.read)
-            self._read = lambda buffer: read(len(buffer), buffer)
+            self._read = partial(_records, cast("_ReadRecord", sock.read))
 
     def begin(self, grace_s: float | None = None) -> None:
         """Begin to judge the peer's speed anew; for `grace_s` it need not send or take anything."""
@@ -114,6 +116,20 @@ class Stream:
         """Close at once."""
         trio.lowlevel.notify_closing(self._sock)
         self._sock.close()
+
+
+def _records(read: _ReadRecord, buffer: memoryview) -> int:
+    """Read the records of TLS that have come, a piece at most. Raises as `read`.
+
+    OpenSSL gives one a call. Handed up one by one they cost more than opening them does.
+    """
+    size = min(len(buffer), PIECE_BYTES)
+    have = count = read(size, buffer)
+    with contextlib.suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        while count == RECORD_BYTES and have < size:  # a short one was most likely the last
+            count = read(size - have, buffer[have:])
+            have += count
+    return have
 
 
 async def secured(sock: socket.socket, context: ssl.SSLContext) -> socket.socket:

@@ -5,6 +5,7 @@ import socket
 import ssl
 import threading
 import time
+from pathlib import Path
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.http import connection, stream
 from cfs.net.http.message import BadRequest, Pieces, Request, Response
 from cfs.net.http.service import Service
+from cfs.net.tls import RECORD_BYTES
 
 HOST = "127.0.0.1"
 UNDER_WAY = threading.Event()
@@ -273,18 +275,25 @@ def test_an_address_in_use_is_named():
     serve(story)
 
 
-def test_https(tmp_path):
+@pytest.fixture
+def contexts(tmp_path: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """A server's, and that of a client who trusts it."""
     authority = Authority.create(bytes(16), now_s=int(time.time()))
     key = new_key()
     issued = authority.issue(make_request(key), role="meta", name="m", now_s=int(time.time()))
     (tmp_path / "both").write_bytes(key + issued)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "both")
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusting.check_hostname = False
+    trusting.load_verify_locations(cadata=authority.bundle.decode())
+    return context, trusting
+
+
+def test_https(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
+    context, trusting = contexts
 
     def story(port):
-        trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        trusting.check_hostname = False
-        trusting.load_verify_locations(cadata=authority.bundle.decode())
         client = http.client.HTTPSConnection(HOST, port, timeout=10, context=trusting)
         body = bytes(range(256)) * 4096
         for path in ("/", "/unread"):
@@ -293,3 +302,33 @@ def test_https(tmp_path):
         assert b"https" in exchange(port, b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")
 
     serve(threaded(story), tls=lambda: context)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_the_records_that_have_come_are_read_at_once(
+    contexts: tuple[ssl.SSLContext, ssl.SSLContext], *, leaves: bool
+) -> None:
+    sent = bytes(range(256)) * (3 * RECORD_BYTES // 256)
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    theirs.settimeout(10)
+    peer = contexts[1].wrap_socket(theirs, do_handshake_on_connect=False)
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, peer.sendall, sent)
+            reader = stream.Stream(await stream.secured(ours, contexts[0]))
+        if leaves:
+            peer.shutdown(socket.SHUT_WR)
+        room = memoryview(bytearray(2 * len(sent)))
+        first = RECORD_BYTES + 100
+        assert await reader.receive_into(room[:first]) == first
+        count = await reader.receive_into(room[first:])  # the rest of a record is a short one
+        count += await reader.receive_into(room[first + count :])
+        assert room[: first + count] == sent
+        if leaves:
+            assert await reader.receive_into(room) == 0
+        reader.close()
+
+    with peer:
+        trio.run(main)
