@@ -28,6 +28,8 @@ SKEW_S = 15 * 60
 EXPIRES_S_MAX = 7 * 86_400
 _UNRESERVED = "-_.~"
 _STAMP = re.compile(r"\d{8}T\d{6}Z")
+_PLAIN = re.compile(r"[-_.~0-9A-Za-z]*")
+"""Is the same encoded and decoded, as most of a query is."""
 _BLANKS = re.compile(" +")
 
 
@@ -52,6 +54,8 @@ def parse_query(query: str) -> Query:
 
 
 def _decoded(text: str) -> str:
+    if _PLAIN.fullmatch(text):
+        return text
     return unquote_to_bytes(text.replace("+", " ")).decode("utf-8", "surrogateescape")
 
 
@@ -194,7 +198,7 @@ def _seconds(stamp: str) -> float:
     if not _STAMP.fullmatch(stamp):
         raise S3Error("AccessDenied", "a signed request has its time in x-amz-date or date")
     try:
-        return datetime.strptime(stamp, "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC).timestamp()
+        return datetime.fromisoformat(stamp).timestamp()
     except ValueError:
         raise S3Error("AccessDenied", f"{stamp} is no time") from None
 
@@ -206,6 +210,8 @@ def _stamp_of(date: str) -> str:
 
 
 def _encoded(text: str) -> str:
+    if _PLAIN.fullmatch(text):
+        return text
     return quote(text.encode("utf-8", "surrogateescape"), safe=_UNRESERVED)
 
 

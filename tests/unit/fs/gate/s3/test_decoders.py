@@ -211,6 +211,8 @@ def test_odd_times_of_signatures(client: Client) -> None:
     old = f"/k?AWSAccessKeyId=ROOT&Signature=x&Expires={DIGITS}"
     assert client.ask("GET", old, signs=False).code == "AccessDenied"
     assert client.ask("GET", "/k", {"x-amz-date": "", "date": FAR}).code == "AccessDenied"
+    for stamp in ("20240230T000000Z", "20240101T250000Z", "00000101T000000Z", "20240101T000000"):
+        assert client.ask("GET", "/k", {"x-amz-date": stamp}).code == "AccessDenied"
 
 
 # --- queries and headers
