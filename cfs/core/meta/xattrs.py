@@ -46,10 +46,11 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
     key = keys.xattr(op.ino, op.name)
     if op.flags:
         check_there(op, there=draft.get(key) is not None)
-    _check_room(draft, op, key)
-    draft.put(key, XATTR.encode(Xattr(op.value), draft.state.epoch))
-    if inode.flags & BARE:
+    if inode.flags & BARE:  # one always has room
         draft.set_inode(op.ino, replace(inode, flags=inode.flags & ~BARE))
+    else:
+        _check_room(draft, op, key)
+    draft.put(key, XATTR.encode(Xattr(op.value), draft.state.epoch))
     return (_touch(draft, op),)
 
 

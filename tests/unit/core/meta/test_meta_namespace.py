@@ -9,10 +9,21 @@ import msgspec
 import pytest
 
 from cfs.core.api.access_times import DAY_NS, Accessed
-from cfs.core.api.meta import Attr, Create, Lease, Link, OpResult, Rename, Rmdir, SetAttr, Unlink
+from cfs.core.api.meta import (
+    Attr,
+    Create,
+    Lease,
+    Link,
+    OpResult,
+    Rename,
+    Rmdir,
+    SetAttr,
+    SetXattr,
+    Unlink,
+)
 from cfs.core.errors import FsError, from_wire
 from cfs.core.ids import ROOT_INO, ShardId, SiteId, make_ino
-from cfs.core.meta import entries, keys, links, read, records
+from cfs.core.meta import entries, keys, links, read, records, xattrs
 from cfs.core.meta.commands import ClientOp
 from cfs.core.meta.conflict import touched
 from tests.model.shard_world import DIR, LNK, REG, SESSION, World, check
@@ -224,3 +235,20 @@ def test_what_an_operation_touches() -> None:
     assert seen.shards == frozenset({0})
     assert touched(kv, Unlink(parent=1, name=b"f")).inos == (1, file.ino)
     assert touched(kv, Link(ino=FAR, parent=1, name=b"x")).shards == frozenset({0, 1})
+
+
+@pytest.mark.parametrize(
+    ("name_bytes", "value_bytes", "fit"),
+    [(xattrs.XATTR_NAME_BYTES_MAX, 0, 256), (8, xattrs.VALUE_BYTES_MAX, 15)],
+)
+def test_an_inode_has_room_for_so_many_xattrs(name_bytes: int, value_bytes: int, fit: int) -> None:
+    world = World()
+    ino = make(world, b"f").ino
+    *fitting, beyond = (
+        SetXattr(ino=ino, name=(b"user.%03d" % n).ljust(name_bytes, b"x"), value=bytes(value_bytes))
+        for n in range(fit + 1)
+    )
+    for op in fitting:
+        world.op(op)
+    assert refusal(world, beyond).errno == errno.ENOSPC
+    world.op(fitting[0])  # what is replaced does not count
