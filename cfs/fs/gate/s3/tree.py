@@ -146,11 +146,18 @@ class Tree:
         self, parent: int, names: list[bytes], visitor: Visitor
     ) -> tuple[tuple[Place, ...], int | None]:
         """Go as far as there are directories; None: not to the last one."""
+        way, reached = await self._descend(parent, names, visitor)
+        return way, reached if len(way) == len(names) else None
+
+    async def _descend(
+        self, parent: int, names: list[bytes], visitor: Visitor
+    ) -> tuple[tuple[Place, ...], int]:
+        """Give the way as far as there are directories, and the one that it ends in."""
         way: list[Place] = []
         for name in names:
             attr = await self._lookup(parent, name, visitor)
             if attr is None or not stat.S_ISDIR(attr.mode):
-                return tuple(way), None
+                break
             way.append(Place(parent, name))
             parent = attr.ino
         return tuple(way), parent
@@ -188,13 +195,9 @@ class Tree:
 
     async def _nearest(self, bucket: Bucket, key: bytes) -> Place:
         """Give the last directory that there is on the way to a key, and the key's name in it."""
-        parent, (*directories, last) = bucket.ino, _parts(key)
-        for name in directories:
-            attr = await self._lookup(parent, name, bucket.visitor)
-            if attr is None or not stat.S_ISDIR(attr.mode):
-                return Place(parent, name)
-            parent = attr.ino
-        return Place(parent, last)
+        names = _parts(key)
+        way, parent = await self._descend(bucket.ino, names[:-1], bucket.visitor)
+        return Place(parent, names[len(way)])
 
     async def near(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is; of a new one a directory to inherit from, and no name.
