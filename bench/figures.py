@@ -10,7 +10,9 @@ row is reported as such, not as missed.
 
 from __future__ import annotations
 
+import math
 import statistics
+from collections.abc import Sequence
 
 ROWS = (
     "seq_write", "seq_read", "warm_read", "rand_read_4k", "sync_write_4k", "rand_write_4k",
@@ -79,6 +81,14 @@ def medians(runs):
 def ratio(one, other):
     """Give one / other; None when either is missing or the divisor is 0."""
     return one / other if one is not None and other else None
+
+
+def paired_ratio(pairs: Sequence[Sequence[float]]) -> tuple[float, float]:
+    """Give the geometric mean of one / other over pairs, and its standard error; NaN of one."""
+    logs = [math.log(one / other) for one, other in pairs]
+    mean = math.exp(statistics.mean(logs))
+    deviation = statistics.stdev(logs) if len(logs) > 1 else math.nan
+    return mean, mean * deviation / math.sqrt(len(logs))
 
 
 def floors_of(row, found):

@@ -1,10 +1,13 @@
 """The same bytes by S3 and through the mount, in turns, on one cluster.
 
-    python -m bench.s3 --state STATE --mount MOUNT [--rounds 3] [--scale 1]
+    python -m bench.s3 --state STATE --mount MOUNT [--rounds 16] [--scale 1]
 
 A gateway of its own serves S3. The clients cost as little as they can on either side: addresses are
 signed beforehand, and bodies are sent and read as blocks. An object is durable when its PUT has
 answered; files are written as programs do, synced where the row says so.
+
+Rates are medians. A ratio is the mean of those of the rounds, with its standard error: the speed of
+a machine drifts, but little between the two sides of one round.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from urllib.parse import urlsplit
 import boto3
 from botocore.config import Config
 
+from bench.figures import paired_ratio
 from bench.mounts import CFS, Cfs, run, until
 from cfs.cli.up import free_port
 
@@ -35,6 +39,8 @@ LARGE_MIB = 256
 SMALL_BYTES = 8192
 SMALL_EACH = 250
 AT_ONCE = 8
+ROUNDS = 16
+"""The ratio of one round is a tenth off on a shared machine."""
 
 
 @contextlib.contextmanager
@@ -210,7 +216,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--state", type=Path, default=Path(".state"))
     parser.add_argument("--mount", type=Path, default=Path("mnt"))
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of small ones")
     options = parser.parse_args()
     cluster = Cfs(options.state, options.mount)
@@ -225,7 +231,8 @@ def main():
     print("| row | by S3 | through the mount | ratio |\n| :--- | ---: | ---: | ---: |")
     for row in rounds[0]:
         by_s3, by_mount = (statistics.median(r[row][side] for r in rounds) for side in (0, 1))
-        print(f"| {row} | {by_s3:.0f} | {by_mount:.0f} | {by_s3 / by_mount:.2f} |")
+        mean, error = paired_ratio([r[row] for r in rounds])
+        print(f"| {row} | {by_s3:.0f} | {by_mount:.0f} | {mean:.2f} ± {error:.2f} |")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,7 @@
 """The comparison's arithmetic: medians, floors, verdicts, tables."""
 
+import math
+
 import pytest
 
 from bench import figures
@@ -126,3 +128,9 @@ def test_the_table_of_medians_has_every_row_that_any_system_has():
         "| seq_write (MB/s) | 150 | 1.50 | - | - |",
         "| create (/s) | - | - | 8.00 | 2.00 |",
     ]
+
+
+def test_a_paired_ratio_does_not_mind_how_fast_the_machine_was_in_a_round() -> None:
+    assert figures.paired_ratio([(9, 10), (90, 100), (45, 50)]) == pytest.approx((0.9, 0))
+    assert figures.paired_ratio([(2, 1), (1, 2)]) == pytest.approx((1, math.log(2)))
+    assert math.isnan(figures.paired_ratio([(1, 2)])[1])
