@@ -17,7 +17,8 @@ from cfs.net.usage import Usage
 from tests.unit.fs.metrics.promtool import promtool
 
 NODES = 200
-COST_S = 0.005
+COST_S = 0.03
+"""A slow, busy machine takes 0.007: the bound is for work of another order, not for the machine."""
 
 
 def status():
