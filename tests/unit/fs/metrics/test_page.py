@@ -17,8 +17,9 @@ from cfs.net.usage import Usage
 from tests.unit.fs.metrics.promtool import promtool
 
 NODES = 200
-COST_S = 0.03
-"""A slow, busy machine takes 0.007: the bound is for work of another order, not for the machine."""
+COST_S = 0.005
+TRIES = 1000
+"""A shared processor is slow for spells: 70 scrapes in a row took twice their time."""
 
 
 def status():
@@ -98,8 +99,10 @@ def test_labels_stay_few_whatever_happens():
 
 def test_a_scrape_costs_little():
     costs = []
-    for _ in range(10):
+    for _ in range(TRIES):
         began = time.process_time()
         assert len(leaders_page().text()) > 10_000
         costs.append(time.process_time() - began)
+        if costs[-1] < COST_S:
+            break
     assert min(costs) < COST_S
