@@ -4,9 +4,9 @@ MD5 cannot be shared out, and on a busy machine its thread gets a part of one co
 step with it left storage without work at every step. So bytes go on to storage ahead of their
 digests, and the last of those are taken while the last bytes become durable.
 
-MD5 is all that a long body costs beyond a file on a mount: a tenth of the processor time of a whole
-cluster. No faster were: the MD5 of AWS-LC or a later OpenSSL, a lower priority of its thread, more
-batches at once; with four times the dirty bytes and rare commits a fortieth of that time was saved.
+MD5 is most of what a long body costs beyond a file on a mount: a tenth of the processor time of a
+whole cluster. No faster were: the MD5 of AWS-LC or a later OpenSSL, a lower priority of its thread,
+more batches at once. Four times the dirty bytes and rare commits saved a fortieth of that time.
 
 Bound: bytes whose digests are due stay in memory. All bodies together have `BEHIND_BYTES_MAX` of
 them; beyond that each has one step in a thread and one that is coming.
