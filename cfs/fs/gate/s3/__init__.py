@@ -24,6 +24,7 @@ access_lists    those that change nothing are taken
 buckets     which directories are buckets, and for whom
 keys        how keys are names of files, and where those lie that cannot be one
 tree        finds files by keys, makes and clears the way to them
+unfinished  names under which files and directories are made ready; `leftovers` of those
 notes       what is known of an object beside its bytes
 writing     storing: whole or not at all
 reading     giving out: whole or a range

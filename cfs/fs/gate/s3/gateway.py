@@ -50,7 +50,7 @@ class Gateway:
         self._access = access
         self._hosts = hosts or Hosts()
         self._clock = clock
-        tree = Tree(files)
+        tree = Tree(files, clock, entropy)
         found = Buckets(files)
         lister = Lister(tree)
         buckets = BucketOperations(found, lister)

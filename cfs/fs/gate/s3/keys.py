@@ -8,7 +8,7 @@ that listings and keys leave out:
     .s3/keys/=NAME          the key, quoted as in an address
     .s3/keys/+NAME/=NAME    a longer one, in pieces of `PIECE` characters
     .s3/uploads/ID/         uploads in parts, see `uploads`
-    .s3~ID                  beside a file: what is to take its place in a moment
+    .s3~ID                  beside a file or directory: what is to take its place in a moment
 
 A key that ends with `/` stands for a directory. It lies aside, too, and its directory is made.
 """

@@ -1,8 +1,8 @@
 """What a gateway leaves when it dies in the middle of a request, and how that goes.
 
-Files that were about to take an object's place (`.s3~ID`), and directories made for keys with
-nothing else in them. Neither is an object, so neither keeps a bucket from being removed. An empty
-directory shows in listings as a common prefix, and goes by that, too: `DELETE photos/`.
+Names of `unfinished`, and directories made for keys with nothing else in them. Neither is an
+object, so neither keeps a bucket from being removed. Such a directory shows in listings as a common
+prefix until the request is repeated, or any key in it is removed, be it none: `DELETE photos/`.
 """
 
 from __future__ import annotations
@@ -30,21 +30,22 @@ async def find(tree: Tree, ino: int, *, but: int | None = None) -> list[Leftover
     `but`: a directory that is not looked into.
     """
     found: list[Leftover] = []
-    directories = [ino]
+    directories = [(ino, True)]
     while directories:
-        parent = directories.pop()
+        parent, is_ours = directories.pop()
         with unless(errno.ENOENT):
-            if parent != ino and not await tree.is_made(parent):
+            if not is_ours and not await tree.is_made(parent):
                 return None
             async with aclosing(tree.files.pages(parent, plain=True)) as pages:
                 async for page in pages:
                     for entry in page:
                         is_directory = stat.S_ISDIR(entry.kind)
-                        if not is_directory and not entry.name.startswith(keys.UNFINISHED):
+                        is_unfinished = entry.name.startswith(keys.UNFINISHED)
+                        if not is_directory and not is_unfinished:
                             return None
                         found.append(Leftover(Place(parent, entry.name), is_directory))
                         if is_directory and entry.ino != but:
-                            directories.append(entry.ino)
+                            directories.append((entry.ino, is_unfinished))
     return found
 
 

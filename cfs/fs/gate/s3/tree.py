@@ -18,15 +18,21 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
+from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import FOLDER
+from cfs.fs.gate.s3.unfinished import Unfinished
+from cfs.net.ports import Entropy, WallClock
+from cfs.net.system import SystemClock, SystemEntropy
 
 _T = TypeVar("_T")
 
 UMASK = 0o022
 TRIES = 16
 """Directories that go while something is put in them are made again so often."""
+LEFT_MAX = 16
+"""A directory with no more entries is read when one goes: a gateway may have left them all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +103,12 @@ class Found(NamedTuple):
 class Tree:
     """The files below buckets."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(
+        self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
+    ) -> None:
         self.files = files
+        self._clock = clock or SystemClock()
+        self._unfinished = Unfinished(files, entropy or SystemEntropy())
 
     # --- finding
 
@@ -260,13 +270,20 @@ class Tree:
             if attr is not None:
                 return attr.ino if stat.S_ISDIR(attr.mode) else None
             with unless(errno.EEXIST):
-                attr = await self.files.mkdir(
-                    parent, name, 0o711 if visitor is ITSELF else 0o777, uid=visitor.uid,
-                    gid=visitor.gid, umask=UMASK, caller=visitor.caller,
-                )  # fmt: skip
-                await self.files.setxattr(attr.ino, FOLDER, b"1")
-                return attr.ino
+                return await self._make(parent, name, visitor)
         raise S3Error("ServiceUnavailable", f"directory {name!r} comes and goes")
+
+    async def _make(self, parent: int, name: bytes, visitor: Visitor) -> int:
+        """Make a directory for keys. It is marked before it has its name, or it were an object."""
+        files, caller = self.files, visitor.caller
+        async with self._unfinished.name(parent, is_directory=True) as unfinished:
+            attr = await files.mkdir(
+                parent, unfinished, 0o711 if visitor is ITSELF else 0o777, uid=visitor.uid,
+                gid=visitor.gid, umask=UMASK, caller=caller,
+            )  # fmt: skip
+            await files.setxattr(attr.ino, FOLDER, b"1")
+            await files.rename(parent, unfinished, parent, name, RENAME_NOREPLACE, caller=caller)
+        return attr.ino
 
     # --- removing
 
@@ -315,10 +332,13 @@ class Tree:
                 return
 
     async def _is_unused(self, place: Place) -> bool:
-        """Tell whether a directory was made for keys and is empty."""
+        """Tell whether a directory was made for keys and is empty, once it is swept."""
         try:
             attr = await self.files.lookup(*place)
-            return not attr.size and await self.is_made(attr.ino)
+            if attr.size > LEFT_MAX or not await self.is_made(attr.ino):
+                return False
+            entries = await self.entries(attr.ino, unfinished=True) if attr.size else []
+            return await self._unfinished.sweep(attr.ino, entries, self._clock.time_ns())
         except FsError:
             return False  # it has gone
 

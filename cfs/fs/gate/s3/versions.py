@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
+from cfs.core.meta import access
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import keys
@@ -43,6 +44,7 @@ from cfs.fs.gate.s3.tree import (
     busy,
     unless,
 )
+from cfs.fs.gate.s3.unfinished import Unfinished
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.ports import Entropy, WallClock
 
@@ -73,6 +75,7 @@ class Versions:
         self._writer = writer
         self._clock = clock
         self._entropy = entropy
+        self._unfinished = Unfinished(tree.files, entropy)
 
     def new_id(self) -> str:
         """Give an id that sorts before all earlier ones."""
@@ -208,8 +211,7 @@ class Versions:
         for _ in range(TRIES):
             found = await self._tree.look(bucket, key)
             if found is None:
-                if key.endswith(b"/"):
-                    await self._tree.leave(bucket, key)  # see `leftovers`
+                await self._tree.leave(bucket, key)  # see `leftovers`
                 return None
             with unless(errno.ENOENT):
                 if condition is not None:
@@ -240,9 +242,31 @@ class Versions:
                 if condition is not None:
                     await condition(found)
                 marker = (await read_notes(self._files, found.attr)).deleted
+                await self._step_back(bucket, key, found)
                 await self._unname(bucket, key, found.attr.ino)
         await anew(lambda: self._restore(bucket, key))
+        await self._tree.leave(bucket, key)  # see `leftovers`
         return marker
+
+    async def _step_back(self, bucket: Bucket, key: bytes, found: Found) -> None:
+        """Let the next version replace one that is the object, so that there is one all the time.
+
+        Whoever moves either of them meanwhile comes first; `_restore` sees to the rest.
+        """
+        _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
+        if directory is None or directory == found.place.parent or stat.S_ISDIR(found.attr.mode):
+            return
+        older = [(name, ino) for name, ino in await self._kept(directory) if ino != found.attr.ino]
+        with unless(errno.ENOENT), unless(errno.ESTALE):
+            if not older or await self._is_marker(older[0][1]):
+                return
+            (kept, ino), (parent, name) = older[0], found.place
+            caller = None if found.aside else bucket.visitor.caller
+            access.may_remove(await self._files.getattr(parent), found.attr, caller)
+            async with self._unfinished.name(parent) as unfinished:
+                await self._files.link(ino, parent, unfinished)
+                await self._files.rename(parent, unfinished, parent, name, replaces=found.attr.ino)
+            await self._confirm(bucket, key, Place(directory, kept), ino)
 
     async def _unname(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Take all its names from a version, also those that others give it meanwhile."""
@@ -274,12 +298,16 @@ class Versions:
         spot = await self._tree.place(bucket, key)
         with unless(errno.EEXIST):
             await self._files.link(ino, spot.parent, spot.name)
-            kept = await self._kept(place.parent)
-            if (place.name, ino) not in kept:  # removed meanwhile; a link takes from the trash, too
-                await self._unname(bucket, key, ino)
-                raise FsError(errno.ENOENT)
-            if kept[0][0] < place.name and await self._is_marker(kept[0][1]):
-                await self._hide(bucket, key, ino)
+            await self._confirm(bucket, key, place, ino)
+
+    async def _confirm(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
+        """Take a version that came back away again if a removal crossed that. Raises ENOENT."""
+        kept = await self._kept(place.parent)
+        if (place.name, ino) not in kept:  # removed meanwhile; a link takes from the trash, too
+            await self._unname(bucket, key, ino)
+            raise FsError(errno.ENOENT)
+        if kept[0][0] < place.name and await self._is_marker(kept[0][1]):
+            await self._hide(bucket, key, ino)
 
     async def _is_marker(self, ino: int) -> bool:
         return (await read_notes(self._files, await self._files.getattr(ino))).deleted

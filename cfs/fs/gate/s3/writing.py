@@ -23,13 +23,14 @@ from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.files import Files
 from cfs.fs.client.landing import Landing
 from cfs.fs.client.names import RENAME_NOREPLACE
-from cfs.fs.gate.s3 import digests, keys
+from cfs.fs.gate.s3 import digests
 from cfs.fs.gate.s3.checking import DUE_MAX, Checks
 from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.tree import TRIES, UMASK, Goal, Spot, Tree, anew, busy, unless
+from cfs.fs.gate.s3.unfinished import Unfinished
 from cfs.net.ports import Entropy, Threads
 
 SMALL_BYTES = 1 << 20
@@ -53,10 +54,9 @@ class Writer:
     """Puts objects in their places."""
 
     def __init__(self, tree: Tree, threads: Threads, entropy: Entropy) -> None:
-        self._tree = tree
         self._files: Files = tree.files
         self._checks = Checks(threads)
-        self._entropy = entropy
+        self._unfinished = Unfinished(tree.files, entropy)
         self._landings: list[Landing] = []
 
     async def put(
@@ -80,11 +80,12 @@ class Writer:
         self, goal: Goal, data: bytes, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
         """Store a few bytes; see the module."""
-        return await self._settle(
-            goal,
-            conditions,
-            lambda spot, there: self._put_bytes(spot, there, data, notes, conditions),
-        )
+
+        async def store(spot: Spot, there: Attr | None) -> Stored:
+            async with self._unfinished.name(spot.parent) as name:
+                return await self._put_bytes(spot, name, there, data, notes, conditions)
+
+        return await self._settle(goal, conditions, store)
 
     async def _settle(
         self, goal: Goal, conditions: Mapping[str, str],
@@ -100,11 +101,10 @@ class Writer:
             raise busy()
 
     async def _put_bytes(
-        self, spot: Spot, there: Attr | None, data: bytes, notes: Notes,
+        self, spot: Spot, name: bytes, there: Attr | None, data: bytes, notes: Notes,
         conditions: Mapping[str, str],
     ) -> Stored:  # fmt: skip
         files, parent = self._files, spot.parent
-        name = self._temporary()
         try:
             handle, attr = await files.create_file(
                 parent, name, _mode(there), os.O_WRONLY | os.O_EXCL, uid=spot.owner.uid,
@@ -125,10 +125,6 @@ class Writer:
                 await files.setxattr(attr.ino, XATTR, notes.encoded())
                 await files.fsync(handle)
             return Stored(attr, notes)
-        except BaseException:
-            with trio.CancelScope(shield=True), suppress(CfsError):
-                await files.unlink(parent, name)
-            raise
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
@@ -167,20 +163,18 @@ class Writer:
         self, spot: Spot, ino: int, there: Attr | None, conditions: Mapping[str, str]
     ) -> None:
         """Give a file without a name its place. Raises _Moved."""
+        if there is None:
+            await self._link(spot, ino, spot.name)
+            return
+        async with self._unfinished.name(spot.parent) as name:
+            await self._link(spot, ino, name)
+            await self._rename(spot, name, there, conditions)
+
+    async def _link(self, spot: Spot, ino: int, name: bytes) -> None:
         try:
-            if there is None:
-                await self._files.link(ino, spot.parent, spot.name, caller=spot.caller)
-                return
-            name = self._temporary()
             await self._files.link(ino, spot.parent, name, caller=spot.caller)
         except FsError as error:
             raise _moved(error) from None
-        try:
-            await self._rename(spot, name, there, conditions)
-        except BaseException:
-            with trio.CancelScope(shield=True), suppress(CfsError):
-                await self._files.unlink(spot.parent, name)
-            raise
 
     async def _rename(
         self, spot: Spot, name: bytes, there: Attr | None, conditions: Mapping[str, str]
@@ -212,9 +206,6 @@ class Writer:
             etag = None if there is None else (await read_notes(self._files, there)).etag
             check_write(conditions, etag)
         return there
-
-    def _temporary(self) -> bytes:
-        return keys.UNFINISHED + self._entropy.random_bytes(8).hex().encode()
 
     # --- bodies
 

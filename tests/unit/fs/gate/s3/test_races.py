@@ -20,6 +20,9 @@ from tests.unit.fs.gate.s3.served import Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gate.s3.test_versions import keep, versions_of
 
+STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
+"""By which an older version replaces the object."""
+
 
 @contextmanager
 def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
@@ -53,8 +56,17 @@ def three(s3: Any, here: dict[str, str]) -> list[str]:
     return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
 
 
-def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, three) -> None:
-    with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
+@STEPS_BACK
+def test_the_object_is_there_while_its_newest_version_goes(s3, served, here, three, step) -> None:
+    seen = []
+    with before(served, step, lambda: seen.append(body_of(s3, **here))):
+        s3.delete_object(**here, VersionId=three[2])
+    assert (seen, body_of(s3, **here)) == ([b"2"], b"1")
+
+
+@STEPS_BACK
+def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, three, step):
+    with before(served, step, lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"1"
     assert len(versions_of(s3, here["Bucket"])) == 2
@@ -66,14 +78,16 @@ def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three)
     assert versions_of(s3, here["Bucket"]) == [("d/k", three[0], True, False)]
 
 
-def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three) -> None:
-    with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[1])):
+@STEPS_BACK
+def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three, step):
+    with before(served, step, lambda: s3.delete_object(**here, VersionId=three[1])):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"0"
 
 
-def test_the_removal_of_a_version_spares_the_one_that_replaces_it(s3, served, here, three) -> None:
-    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+@STEPS_BACK
+def test_the_removal_of_a_version_spares_the_one_that_replaces_it(s3, served, here, three, step):
+    with before(served, step, lambda: s3.put_object(**here, Body=b"new")):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"new"
     assert three[2] not in {version for _, version, *_ in versions_of(s3, here["Bucket"])}
@@ -102,8 +116,9 @@ def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three)
     assert body_of(s3, **here, VersionId=three[2]) == b"2"
 
 
-def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three) -> None:
-    with before(served, "link", lambda: s3.delete_object(**here)):
+@STEPS_BACK
+def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three, step) -> None:
+    with before(served, step, lambda: s3.delete_object(**here)):
         s3.delete_object(**here, VersionId=three[2])
     assert not keys_of(s3, here["Bucket"])
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
@@ -142,11 +157,36 @@ def test_the_way_to_a_key_is_made_again_when_it_goes(s3, served, here, operation
     assert keys_of(s3, here["Bucket"]) == [key]
 
 
+@pytest.mark.parametrize("step", ["mkdir", "setxattr", "rename"])
+def test_two_make_one_directory_and_it_is_no_object(s3, served, bucket, step) -> None:
+    seen = []
+
+    def other() -> None:
+        seen.extend(keys_of(s3, bucket))
+        s3.put_object(Bucket=bucket, Key="d/b")
+
+    with before(served, step, other):
+        s3.put_object(Bucket=bucket, Key="d/a")
+    assert (seen, keys_of(s3, bucket)) == ([], ["d/a", "d/b"])
+    assert served.do(served.files.walk, f"/{bucket}").size == 1
+
+
 def test_a_condition_holds_of_the_object_that_is_removed(s3, served, here) -> None:
     etag = s3.put_object(**here, Body=b"old")["ETag"]
     with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
         assert code_of(s3.delete_object, **here, IfMatch=etag) == "PreconditionFailed"
     assert body_of(s3, **here) == b"new"
+
+
+def test_a_removal_spares_an_object_that_is_about_to_come(s3, served, here) -> None:
+    def remove() -> None:
+        s3.delete_object(**here)
+        assert served.do(served.files.walk, f"/{here['Bucket']}/d").size == 1
+
+    s3.put_object(**here)
+    with before(served, "rename", remove):
+        s3.put_object(Bucket=here["Bucket"], Key="d/new")
+    assert keys_of(s3, here["Bucket"]) == ["d/new"]
 
 
 def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> None:

@@ -4,6 +4,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from cfs.fs.gate.s3 import order
+from tests.unit.fs.gate.s3.served import ANN
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
 
@@ -126,3 +127,17 @@ def test_an_empty_directory_is_removed_where_versions_are_kept(s3, served, bucke
     assert keys_of(s3, bucket) == ["d/"]
     s3.delete_object(Bucket=bucket, Key="d/")
     assert keys_of(s3, bucket) == []
+
+
+def test_a_sticky_directory_guards_the_newest_version_only(s3, served, bucket):
+    here, ann = {"Bucket": bucket, "Key": "a"}, served.client(ANN)
+    keep(s3, bucket)
+    s3.put_object(**here, Body=b"1")
+    roots = s3.put_object(**here, Body=b"2")["VersionId"]
+    ino = served.do(served.files.walk, f"/{bucket}").ino
+    served.do(lambda: served.files.setattr(ino, mode=0o777))
+    anns = ann.put_object(**here, Body=b"3")["VersionId"]
+    served.do(lambda: served.files.setattr(ino, mode=0o1777))
+    ann.delete_object(**here, VersionId=anns)
+    assert code_of(ann.delete_object, **here, VersionId=roots) == "AccessDenied"
+    assert s3.get_object(**here)["Body"].read() == b"2"
