@@ -202,7 +202,7 @@ class Writeback:
                 lane = await self._session.data_lane(file.inode.shard, deadline)
                 # with the operations in line for a file just made: one entry of the log for all
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
-                waiting = lane.enqueue(commit, chained=inline and file.inode.pending is not None)
+                waiting = lane.enqueue(commit, chained=inline and _is_being_made(file))
                 file.in_line = True
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
@@ -517,6 +517,12 @@ def _commit(file: File, extents: list[Extent], size: int | None = None) -> meta.
         ino=file.ino, extents=tuple(extents), size=size, mtime_ns=file.mtime_ns,
         ctime_ns=file.written_ns,
     )  # fmt: skip
+
+
+def _is_being_made(file: File) -> bool:
+    """Tell whether operations are in line for a file that will be there behind them."""
+    inode = file.inode
+    return inode.pending is not None and (inode.attr is None or inode.attr.nlink > 0)
 
 
 def _is_stale(error: BaseException) -> bool:

@@ -339,7 +339,7 @@ class LocalChanges:
             inode.attr = replace(attr, **fields)
             return inode.attr
         charged = 0 if file is None else file.charged
-        if not self._quotas.may_set(inode.shard, attr, op, charged):
+        if _may_go(inode) or not self._quotas.may_set(inode.shard, attr, op, charged):
             return None
         if op.size is None:
             # mode and times of a large file need not wait for its upload: what is not committed
@@ -372,7 +372,7 @@ class LocalChanges:
         if inode is None or lane is None or not self._queue.admits(lane, (op.ino,)):
             return False
         names = inode.xattr_names
-        if names is None or op.name in acl.NAMES or op.name == SPREAD_XATTR:
+        if names is None or op.name in acl.NAMES or op.name == SPREAD_XATTR or _may_go(inode):
             return False
         if len(names) >= XATTRS_MAX or not names <= inode.xattrs.keys():
             return False
@@ -516,6 +516,11 @@ def known(inode: Inode) -> Attr:
     """Give the attributes of an inode that has them."""
     assert inode.attr is not None
     return inode.attr
+
+
+def _may_go(inode: Inode) -> bool:
+    """Tell whether the shard may reclaim an inode at any moment: it has neither name nor pin."""
+    return not known(inode).nlink and (inode.file is None or not inode.file.pinned)
 
 
 def check_links(attr: Attr) -> None:

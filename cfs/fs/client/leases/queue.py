@@ -15,6 +15,9 @@ An operation in line was validated against what nobody else may change, so it ca
 the session expired. The lane sends it again then, and the first that fails takes along what is
 behind it; the caches of all inodes concerned are dropped, and the loss is said: logged, EIO at the
 next operation in a directory, fsync, close.
+
+No lease keeps a shard from reclaiming an inode without a name; only a pin does. So such an inode
+must be pinned for an operation on it to be put in line, and stays pinned until that is answered.
 """
 
 from __future__ import annotations
@@ -65,6 +68,8 @@ class Queue:
         self._lane: Lane | None = None
         self.length = 0
         """Operations in line."""
+        self.lost_count = 0
+        """Operations that were shown as done, and failed."""
 
     # --- putting in line
 
@@ -101,6 +106,7 @@ class Queue:
         op = waiting.op
         about = OPERATIONS[type(op)].about(op)
         if failure is not None:
+            self.lost_count += 1
             _LOG.error(
                 "operation_lost", operation=type(op).__name__, inos=about, error=str(failure)
             )
@@ -141,6 +147,10 @@ class Queue:
     async def drained(self, deadline: float = math.inf) -> None:
         """Return when everything put in line before the call is answered."""
         await self._wait(self._newest, deadline)
+
+    def concerns(self, ino: int) -> bool:
+        """Tell whether something is in line for an inode."""
+        return self._pending(ino) is not None
 
     def _pending(self, ino: int) -> Waiting | None:
         inode = self._inodes.get(ino)

@@ -271,11 +271,16 @@ class Session:
                 self._nursery.start_soon(self._holder.reopened, shard)
 
     def _held(self, state: ShardSession) -> list[Held]:
-        held = self._holder.held(state.shard)
-        if state.parting:
-            named = {lease.ino for lease in held}
-            held += [Held(i, int(Lease.READ)) for i in state.parting if i not in named]
-        return held
+        held = dict.fromkeys(state.parting, int(Lease.READ))
+        held |= {lease.ino: lease.modes for lease in self._holder.held(state.shard)}
+        for ino in self._pins_in_use(state):
+            held[ino] = held.get(ino, 0) | int(Lease.OPEN)
+        return [Held(ino, modes) for ino, modes in held.items()]
+
+    def _pins_in_use(self, state: ShardSession) -> list[int]:
+        """List the pins of closed files that operations in line still need; see `queue`."""
+        pins = (ino for ino, modes in state.drops.items() if modes & Lease.OPEN)
+        return [ino for ino in pins if self._queue.concerns(ino)]
 
     async def _assert(
         self, state: ShardSession, held: tuple[Held, ...], deadline: float, *, renewed: bool
@@ -374,6 +379,7 @@ class Session:
             while state.parting and next(iter(state.parting.values())) <= now:
                 del state.parting[ino := next(iter(state.parting))]
                 state.drops[ino] = state.drops.get(ino, 0) | Lease.READ
+            later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
             while state.drops and len(drops) < DROPS_MAX:
                 ino, modes = state.drops.popitem()
                 if self._holder.pinned(ino):
@@ -381,6 +387,7 @@ class Session:
                 if modes:
                     drops.append(Held(ino, modes))
                     self._fences.hold_ino(ino)
+            state.drops |= later
         return drops
 
     def _undo_drops(self, drops: list[Held]) -> None:
