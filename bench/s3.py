@@ -1,13 +1,13 @@
 """The same bytes by S3 and through the mount, in turns, on one cluster.
 
-    python -m bench.s3 --state STATE --mount MOUNT [--rounds 16] [--scale 1]
+    python -m bench.s3 --state STATE --mount MOUNT [--rounds 48] [--scale 1]
 
 A gateway of its own serves S3. The clients cost as little as they can on either side: addresses are
 signed beforehand, and bodies are sent and read as blocks. An object is durable when its PUT has
 answered; files are written as programs do, synced where the row says so.
 
 Rates are medians. A ratio is the mean of those of the rounds, with its standard error: the speed of
-a machine drifts, but little between the two sides of one round.
+a machine drifts, but little between the two sides of one round. A round leaves 768 MiB on the disk.
 """
 
 from __future__ import annotations
@@ -39,8 +39,10 @@ LARGE_MIB = 256
 SMALL_BYTES = 8192
 SMALL_EACH = 250
 AT_ONCE = 8
-ROUNDS = 16
-"""The ratio of one round is a tenth off on a shared machine."""
+ROUNDS = 48
+"""The ratio of one round is a tenth off on a shared machine, that of so many a seventieth."""
+SMALL_EVERY = 4
+"""Small objects take longer, and are measured in one of so many rounds."""
 
 
 @contextlib.contextmanager
@@ -152,16 +154,13 @@ def at_once(function, *arguments):
     return time.perf_counter() - began
 
 
-def one_round(s3, bucket, mount, scale, number):
+def large_round(url, directory, number):
     """Give a rate for each row and side."""
     seeded = random.Random(number)
     large = LARGE_MIB * MIB
 
-    def url(call, name):
-        return s3.generate_presigned_url(call, {"Bucket": bucket, "Key": name}, ExpiresIn=7200)
-
     def files(name):
-        return [mount / bucket / name]
+        return [directory / name]
 
     def in_turn(*sides):
         """Time both; each goes first in every other round, and meets what was left before."""
@@ -180,7 +179,13 @@ def one_round(s3, bucket, mount, scale, number):
     rates["GET of 256 MiB (MB/s)"] = in_turn(
         (get, [url("get_object", f"{number}-file")], large), (read, files(f"{number}-put"), large)
     )
+    return rates
 
+
+def small_round(url, directory, number, scale):
+    """As `large_round`."""
+    seeded = random.Random(f"small {number}")
+    rates = {}
     count = max(1, int(SMALL_EACH * scale))
     bodies = [[seeded.randbytes(SMALL_BYTES) for _ in range(count)] for _ in range(AT_ONCE)]
     total = AT_ONCE * count
@@ -189,7 +194,7 @@ def one_round(s3, bucket, mount, scale, number):
         return [[f"{number}-{kind}-{n}/{i}" for i in range(count)] for n in range(AT_ONCE)]
 
     def paths(kind):
-        found = [[mount / bucket / name for name in part] for part in names(kind)]
+        found = [[directory / name for name in part] for part in names(kind)]
         for part in found:
             part[0].parent.mkdir(exist_ok=True)
         return found
@@ -225,13 +230,21 @@ def main():
         with gateway(cluster.state.absolute()) as s3:
             bucket = f"bench-{os.getpid()}"
             s3.create_bucket(Bucket=bucket)
-            rounds = [one_round(s3, bucket, mount, options.scale, n) for n in range(options.rounds)]
+
+            def url(call, name):
+                where = {"Bucket": bucket, "Key": name}
+                return s3.generate_presigned_url(call, where, ExpiresIn=7200)
+
+            rounds = [large_round(url, mount / bucket, n) for n in range(options.rounds)]
+            for number in range(0, options.rounds, SMALL_EVERY):
+                rounds[number] |= small_round(url, mount / bucket, number, options.scale)
     finally:
         cluster.stop()
     print("| row | by S3 | through the mount | ratio |\n| :--- | ---: | ---: | ---: |")
     for row in rounds[0]:
-        by_s3, by_mount = (statistics.median(r[row][side] for r in rounds) for side in (0, 1))
-        mean, error = paired_ratio([r[row] for r in rounds])
+        pairs = [rates[row] for rates in rounds if row in rates]
+        by_s3, by_mount = map(statistics.median, zip(*pairs, strict=True))
+        mean, error = paired_ratio(pairs)
         print(f"| {row} | {by_s3:.0f} | {by_mount:.0f} | {mean:.2f} ± {error:.2f} |")
 
 
