@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
@@ -50,6 +51,7 @@ class Gateway:
         self._access = access
         self._hosts = hosts or Hosts()
         self._clock = clock
+        self._queue = files.client.queue
         tree = Tree(files, clock, entropy)
         found = Buckets(files)
         lister = Lister(tree)
@@ -100,9 +102,14 @@ class Gateway:
                 lambda keys, now_s: verify(request, query, keys, now_s, path)
             ), access=self._access.table,
         )  # fmt: skip
-        if request.method in {"GET", "HEAD"} or operation.name in COPIES:
-            return await anew(lambda: operation.run(ask))  # they read no body
-        return await operation.run(ask)
+        again = partial(anew, partial(operation.run, ask))  # for those that read no body
+        if request.method in {"GET", "HEAD"}:
+            return await again()
+        lost_count = self._queue.lost_count
+        response = await (again() if operation.name in COPIES else operation.run(ask))
+        if self._queue.lost_count != lost_count:  # whose they were is not known
+            raise S3Error("ServiceUnavailable", "changes were lost on their way; try again")
+        return response
 
     def _operation(
         self, request: Request, query: Mapping[str, str], bucket: str, key: bytes

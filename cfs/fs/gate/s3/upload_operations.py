@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from urllib.parse import quote
 
 from cfs.core.errors import FsError
@@ -133,6 +134,9 @@ class UploadOperations:
         notes = await read_notes(self._objects.files, found.attr)
         if not notes.parts or notes.etag != joined_etag([part.etag.strip('"') for part in wanted]):
             raise error
+        with suppress(S3Error, FsError):  # it is still there if a gateway died while ending it
+            upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+            await self._uploads.remove(bucket, upload)
         return notes
 
     async def abort(self, ask: Ask) -> Response:

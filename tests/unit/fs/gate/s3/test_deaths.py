@@ -15,11 +15,12 @@ from unittest import mock
 import pytest
 from botocore.exceptions import ClientError
 
+from cfs.core.api import meta
 from cfs.core.errors import Unavailable
 from cfs.fs.gate.s3.writing import SMALL_BYTES
 from tests.unit.fs.gate.s3.conftest import NUMBERS
 from tests.unit.fs.gate.s3.served import Served
-from tests.unit.fs.gate.s3.test_objects import keys_of
+from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gate.s3.test_versions import keep, versions_of
 
 STEPS = ("mkdir", "create_file", "setxattr", "link", "rename", "unlink", "rmdir")
@@ -82,14 +83,38 @@ def remove_marker(s3: Any, here: dict[str, str]) -> Story:
     return Story(lambda: s3.delete_object(**here, VersionId=marker), None, b"old")
 
 
-def upload(s3: Any, here: dict[str, str]) -> Story:
+def complete(s3: Any, here: dict[str, str]) -> Story:
+    mine = {**here, "UploadId": s3.create_multipart_upload(**here)["UploadId"]}
+    etag = s3.upload_part(**mine, PartNumber=1, Body=b"new")["ETag"]
+    parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
+
     def request() -> None:
-        mine = {**here, "UploadId": s3.create_multipart_upload(**here)["UploadId"]}
-        etag = s3.upload_part(**mine, PartNumber=1, Body=b"new")["ETag"]
-        parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
         s3.complete_multipart_upload(**mine, MultipartUpload=parts)
+        assert code_of(s3.list_parts, **mine) == "NoSuchUpload"
 
     return Story(request, None, b"new")
+
+
+def upload(s3: Any, here: dict[str, str]) -> Story:
+    return Story(lambda: complete(s3, here).request(), None, b"new")
+
+
+def abort(s3: Any, here: dict[str, str]) -> Story:
+    mine = {**here, "UploadId": s3.create_multipart_upload(**here)["UploadId"]}
+    s3.upload_part(**mine, PartNumber=1, Body=b"new")
+
+    def request() -> None:
+        with suppress(s3.exceptions.NoSuchUpload):
+            s3.abort_multipart_upload(**mine)
+
+    return Story(request, None, None)
+
+
+def copy(s3: Any, here: dict[str, str]) -> Story:
+    source = {"Bucket": f"{here['Bucket']}-source", "Key": "a"}
+    s3.create_bucket(Bucket=source["Bucket"])
+    s3.put_object(**source, Body=b"new")
+    return Story(lambda: s3.copy_object(**here, CopySource=source), None, b"new")
 
 
 @contextmanager
@@ -131,7 +156,7 @@ def empty_later(s3: Any, served: Served, bucket: str) -> None:
     "story",
     [
         put, put_long, replace, replace_long, remove, replace_kept, remove_kept, remove_newest,
-        remove_marker, upload,
+        remove_marker, upload, complete, abort, copy,
     ],
 )  # fmt: skip
 def test_a_death_at_any_step_costs_one_request(s3, served, story, key) -> None:
@@ -155,3 +180,28 @@ def test_a_death_at_any_step_costs_one_request(s3, served, story, key) -> None:
             assert steps
             return
     pytest.fail(f"more than {STEPS_MAX} steps")
+
+
+@pytest.mark.parametrize(
+    ("step", "ask"),
+    [
+        ("unlink", lambda s3, here: s3.delete_object(**here)),
+        ("setxattr", lambda s3, here: s3.put_object_tagging(**here, Tagging={"TagSet": []})),
+        ("mkdir", lambda s3, here: s3.create_multipart_upload(**here)),
+    ],
+)
+def test_a_change_that_was_lost_is_not_told_as_done(s3, served, bucket, step, ask) -> None:
+    files, here = served.gateway.expiry._files, {"Bucket": bucket, "Key": "a"}
+    plain, client = getattr(files, step), files.client
+    for _ in range(3):  # until the directory is delegated
+        s3.put_object(**here)
+    s3.create_multipart_upload(**here)
+
+    async def behind_a_failure(*arguments: Any, **more: Any) -> Any:
+        """Go the way of an operation in line when the session expires."""
+        failing = meta.RemoveXattr(ino=1 << 40, name=b"user.none")
+        client.queue.put(client.session.trusted_lane(0), failing, ())
+        return await plain(*arguments, **more)
+
+    with mock.patch.object(files, step, behind_a_failure):
+        assert code_of(lambda: ask(s3, here)) == "ServiceUnavailable"
