@@ -39,6 +39,7 @@ from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import GOODBYE_S, Session
 from cfs.net.ports import EagerCalls, WallClock
+from cfs.net.tasks import try_start
 
 _LOG = structlog.get_logger()
 
@@ -304,5 +305,4 @@ class Client:
             await self.kernel.let_go(closed)
 
     def _tell_kernel(self, ino: int) -> None:
-        assert self.nursery is not None
-        self.nursery.start_soon(self.kernel.invalidate, ino)
+        try_start(self.nursery, self.kernel.invalidate, ino)

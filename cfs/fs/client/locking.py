@@ -32,6 +32,7 @@ from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.inode import Owned, Owner
 from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import PAST
+from cfs.net.tasks import try_start
 
 _LOG = structlog.get_logger()
 _NONE = int(LockKind.NONE)
@@ -188,9 +189,8 @@ class Locking:
                 client.session.drop_pin(file.ino)
             client.ownership.settle(file)
         if file.inode.locks:
-            assert client.nursery is not None
             for flock, owner in self._left(file.ino):
-                client.nursery.start_soon(self._unlock_later, file.ino, owner, flock)
+                try_start(client.nursery, self._unlock_later, file.ino, owner, flock)
 
     # --- taking
 
@@ -275,8 +275,7 @@ class Locking:
         finally:
             self._waiters -= 1
             if not taken:
-                assert client.nursery is not None
-                client.nursery.start_soon(self._leave, request(leave=True))
+                try_start(client.nursery, self._leave, request(leave=True))
 
     async def _leave(self, request: LockWait) -> None:
         try:

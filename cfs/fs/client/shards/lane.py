@@ -43,6 +43,7 @@ from cfs.core.errors import (
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.shapes import checked
+from cfs.net.tasks import try_start
 
 OPEN_CODES = frozenset(
     kind.code for kind in (Retryable, NotLeader, StaleEpoch, Unavailable, Locked, SessionExpired)
@@ -223,11 +224,10 @@ class Lane:
             stalled = max(self._sent_at.values()) + self._limits.stall_s
             if trio.current_time() < stalled:
                 if not self._watching:
-                    self._watching = True
-                    self._nursery.start_soon(self._watch, stalled)
+                    self._watching = try_start(self._nursery, self._watch, stalled)
                 return
-        self._nursery.start_soon(self._run)
-        self._sent_at[0] = trio.current_time()  # until `_run` has numbered its batch
+        if try_start(self._nursery, self._run):  # a caller may clean up after the client has ended
+            self._sent_at[0] = trio.current_time()  # until `_run` has numbered its batch
 
     async def _watch(self, until: float) -> None:
         await trio.sleep_until(until)

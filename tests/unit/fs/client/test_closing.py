@@ -9,7 +9,8 @@ import os
 import pytest
 import trio
 
-from cfs.core.errors import FsError, Refused, Unavailable
+from cfs.core.api import meta
+from cfs.core.errors import DeadlineExceeded, FsError, Refused, Unavailable
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.world import World, run
@@ -88,5 +89,25 @@ def test_what_was_lost_when_nobody_listened_is_told_at_the_end() -> None:
         assert not a.client.buffer.used
         with pytest.raises(FsError, match="1 files or directories were lost"):
             await a.close()
+
+    run(scenario)
+
+
+def test_a_caller_cleans_up_after_its_client_has_ended() -> None:
+    """Both are cancelled when their process ends, in either order."""
+
+    async def scenario(world: World) -> None:
+        async with trio.open_nursery() as world.nursery:
+            a = await world.client("a")
+            fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
+            lane = a.client.session.trusted_lane(0)
+            world.nursery.cancel_scope.cancel()
+        commit = meta.Commit(ino=attr.ino, extents=(), size=1, mtime_ns=1)
+        waiting = lane.enqueue(commit)
+        a.client.abandoned(commit)
+        await a.release(fh)
+        with pytest.raises(DeadlineExceeded):
+            await lane.answer(waiting, deadline=trio.current_time() + 1)
+        assert waiting.withdrawn
 
     run(scenario)
