@@ -72,6 +72,22 @@ def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, 
     assert len(versions_of(s3, here["Bucket"])) == 2
 
 
+@pytest.mark.parametrize("twice", [False, True])
+def test_the_removal_of_the_only_version_spares_a_new_one(s3, served, here, twice) -> None:
+    keep(s3, here["Bucket"])
+    only, new = s3.put_object(**here, Body=b"old")["VersionId"], []
+
+    def other() -> None:
+        if twice:
+            s3.delete_object(**here, VersionId=only)
+        new.append(s3.put_object(**here, Body=b"new")["VersionId"])
+
+    with before(served, "unlink", other):
+        s3.delete_object(**here, VersionId=only)
+    assert body_of(s3, **here) == b"new"
+    assert versions_of(s3, here["Bucket"]) == [("d/k", new[0], True, False)]
+
+
 def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three) -> None:
     with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.delete_object(**here, VersionId=three[1])
