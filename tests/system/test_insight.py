@@ -2,6 +2,7 @@
 
 import base64
 import json
+import os
 import re
 import signal
 import tarfile
@@ -25,14 +26,27 @@ def events(cluster):
     return [json.loads(line) for line in said.splitlines()]
 
 
+def store_on_all(cluster, path):
+    """Write a file of which every storage node holds a part; give what `cfs explain` says of it.
+
+    What compresses to little, or is written while the mount misses a node, lies as copies on two
+    nodes that chance picks.
+    """
+
+    def coded():
+        with path.open("wb") as file:
+            file.write(os.urandom(1_200_000))
+            file.flush()
+            os.fsync(file)
+        told = explain(cluster, path)
+        return told if {row["form"] for row in told["segments"]} == {"2+1"} else None
+
+    return until(coded, seconds=20 * LENIENT, what="it is coded over all nodes")
+
+
 def test_a_file_is_explained(cluster):
     path = cluster.mount / "explained"
-    path.write_bytes(b"".join(b"%12d" % n for n in range(100_000)))
-    told = until(
-        lambda: found if (found := explain(cluster, path))["segments"] else None,
-        seconds=20 * LENIENT,
-        what="it is stored",
-    )
+    told = store_on_all(cluster, path)
     assert told["size"] == 1_200_000
     assert told["survives"] == 1
     assert sum(row["bytes"] for row in told["segments"]) == told["bytes"]["chunk"]
@@ -60,14 +74,10 @@ def test_a_file_is_explained(cluster):
 
 def test_the_status_promises_what_explain_finds(cluster):
     path = cluster.mount / "promised"
-    path.write_bytes(b"".join(b"%12d" % n for n in range(100_000)))
-    until(lambda: explain(cluster, path)["segments"], seconds=20 * LENIENT, what="it is stored")
+    store_on_all(cluster, path)
 
     def promised(health, storage, metadata, *sentences):
-        """Wait until the status says so, and see that the file survives as much.
-
-        Or more: what is written while a node is away, by compaction too, lies on the others whole.
-        """
+        """Wait until the status says so, and see that the file survives as much."""
 
         def told():
             seen["status"] = status = cluster.status()
@@ -79,7 +89,7 @@ def test_the_status_promises_what_explain_finds(cluster):
 
         seen = {}
         until(told, seconds=10 * LENIENT, what=lambda: (health, seen["status"]["problems"]))
-        assert explain(cluster, path)["survives"] >= storage
+        assert explain(cluster, path)["survives"] == storage
 
     promised("ok", 1, 1)
     away = ("storage3", "meta3")
