@@ -10,7 +10,7 @@ checking    those of long bodies, taken behind the bytes
 form        uploads by HTML forms; `form_policy` says who may send which
 access      keys and buckets as the cluster has them
 measured    what is counted of them
-policy      what bucket policies say; `policy_conditions`
+policy      what bucket policies say; `policy_conditions`, `policy_variables`
 lifecycle   rules for what goes by itself; `expiry` keeps them
 errors      S3's codes, and what of ours is which
 answers     refusals, and answers that take long

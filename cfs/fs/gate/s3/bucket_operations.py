@@ -78,7 +78,8 @@ class BucketOperations:
     async def open(self, ask: Ask, *, writes: bool = False) -> Bucket:
         """Let a request into its bucket. Raises S3Error."""
         version = ask.query.get("versionId", "")
-        request = Visit(ask.user, ask.key, ask.action, partial(value_of, ask), writes, version)
+        values = partial(value_of, ask)
+        request = Visit(ask.user, ask.key, ask.action, values, writes, version, _implied(ask))
         return await self._buckets.open(ask.bucket, ask.access, request)
 
     async def open_source(self, ask: Ask, name: str, key: bytes, version: str = "") -> Bucket:
@@ -131,6 +132,14 @@ class BucketOperations:
             ("IsTruncated", bool(page.last)), *folding(ask, encode),
         ]  # fmt: skip
         return page, encode, begun
+
+
+def _implied(ask: Ask) -> tuple[str, ...]:
+    """Give the actions that a request does beside its own; `tagging` is the field of a form."""
+    if ask.action == "GetObjectAttributes":
+        return ("GetObject",)
+    has_tags = ask.headers.get("x-amz-tagging") or ask.headers.get("tagging")
+    return ("PutObjectTagging",) if ask.action == "PutObject" and has_tags else ()
 
 
 def _contents(ask: Ask, page: Page, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:

@@ -11,6 +11,7 @@ import errno
 import re
 import stat
 from collections.abc import Collection
+from contextlib import suppress
 from typing import NamedTuple
 
 from cfs.core.api import s3
@@ -24,13 +25,14 @@ from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.policy import judge
 from cfs.fs.gate.s3.policy_conditions import Values
-from cfs.fs.gate.s3.settings import Settings, read_settings
+from cfs.fs.gate.s3.settings import PREFIX, Settings, read_settings
 from cfs.fs.gate.s3.tree import UMASK, Bucket, Visitor
 
 _ASKED = re.compile(r"[A-Za-z0-9._-]{1,255}")
 """What clients let people ask for."""
 _NEW = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9-]|\.(?![.-])){1,61}[a-z0-9]")
 """What S3 lets a new bucket be called."""
+_ON_POLICY = {"GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"}
 ANYBODY = Visitor(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
 
 
@@ -41,17 +43,28 @@ class Visit(NamedTuple):
     """None: nobody signed it."""
     key: bytes
     action: str
+    """Empty: the policy is asked later, for each of the keys that the body names."""
     values: Values
     """What conditions of policies ask for."""
     writes: bool = False
     version: str = ""
     """Of the object, if one is named."""
+    implied: tuple[str, ...] = ()
+    """Actions that it does beside its own."""
+
+    @property
+    def needed(self) -> str:
+        """The action that lets strangers in: `GetObject` of a version is `GetObjectVersion`."""
+        return self._of_version(self.action)
 
     @property
     def actions(self) -> set[str]:
-        """Its names in policies: `GetObject` of a version is `GetObjectVersion`, too."""
-        of_version = self.action.replace("Object", "ObjectVersion")
-        return {self.action, of_version} if self.version else {self.action}
+        """The actions of which a policy denies none, or else this request."""
+        plain = {self.action, *self.implied}
+        return plain | {self._of_version(action) for action in plain}
+
+    def _of_version(self, action: str) -> str:
+        return action.replace("Object", "ObjectVersion") if self.version else action
 
 
 class Listed(NamedTuple):
@@ -91,12 +104,10 @@ class Buckets:
                 raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
         attr = await self._find(said)
         policy = "" if attr is None else (await read_settings(self._files, attr.ino)).policy
-        verdicts = {judge(policy, name, visit.key, a, key, visit.values) for a in visit.actions}
-        is_denied = False in verdicts
-        if key is None and (is_denied or not (True in verdicts or (said.public and not writes))):
-            raise S3Error("AccessDenied", f"sign the request: bucket {name} is not for everybody")
-        if is_denied:
-            raise S3Error("AccessDenied", f"the policy of bucket {name} denies {visit.action}")
+        if key is None:
+            _check_stranger(policy, said, visit)
+        elif visit.action:
+            _check_user(policy, name, visit)
         if attr is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
         return Bucket(name, attr.ino, visitor_of(key))
@@ -186,6 +197,42 @@ class Buckets:
                 raise
             raise S3Error("BucketNotEmpty", f"bucket {bucket.name} has objects") from None
         await self._files.sync_names()
+
+
+def _verdicts(policy: str, name: str, visit: Visit) -> dict[str, bool | None]:
+    """Ask the policy about each action of a request. Raises MalformedPolicy."""
+    return {a: judge(policy, name, visit.key, a, visit.user, visit.values) for a in visit.actions}
+
+
+def _check_stranger(policy: str, bucket: s3.Bucket, visit: Visit) -> None:
+    """Let a request in that nobody signed. Raises AccessDenied."""
+    with suppress(S3Error):
+        verdicts = _verdicts(policy, bucket.name, visit)
+        is_open = verdicts[visit.needed] or (bucket.public and not visit.writes)
+        if is_open and False not in verdicts.values():
+            return
+    raise S3Error("AccessDenied", f"sign the request: bucket {bucket.name} is not for everybody")
+
+
+def _check_user(policy: str, name: str, visit: Visit) -> None:
+    """Let a signed request in. Raises AccessDenied.
+
+    The policy of a directory that was renamed or copied speaks of another bucket. What it would
+    deny is not known, so all is denied but mending it.
+    """
+    try:
+        verdicts = _verdicts(policy, name, visit)
+    except S3Error as error:
+        if visit.action in _ON_POLICY:
+            return
+        message = f"bucket {name} is shut by its policy ({error}): put another, or delete it"
+        raise S3Error("AccessDenied", message) from None
+    denied = sorted(action for action, verdict in verdicts.items() if verdict is False)
+    if denied:
+        message = f"the policy of bucket {name} denies {denied[0]}"
+        if visit.action in _ON_POLICY:
+            message += f"; root on a mount removes it: setfattr -x {PREFIX.decode()}policy BUCKET"
+        raise S3Error("AccessDenied", message)
 
 
 def _settings(access: s3.Access, name: str) -> s3.Bucket:

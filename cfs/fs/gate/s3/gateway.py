@@ -39,6 +39,7 @@ from cfs.net.ports import Entropy, Threads, WallClock
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """What can be the name of a header."""
+_ASKED_METHOD = "access-control-request-method"
 
 
 class Gateway:
@@ -84,7 +85,8 @@ class Gateway:
         if "origin" in request.headers and request.method != "OPTIONS":
             with suppress(CfsError):
                 bucket, _ = taken_apart(self._hosts.path(request))
-                more |= await self._shared(request, bucket, request.method)
+                method = request.headers.get(_ASKED_METHOD, request.method)
+                more |= await self._shared(request, bucket, method)
         response.headers = _in_lines({**response.headers, **more})
         return response
 
@@ -124,7 +126,10 @@ class Gateway:
 
     async def _preflight(self, request: Request, bucket: str) -> Response:
         """Tell a browser whether a page may send the request that it names."""
-        method = request.headers.get("access-control-request-method", "")
+        for name in ("origin", _ASKED_METHOD):
+            if not request.headers.get(name):
+                raise S3Error("BadRequest", f"OPTIONS asks for a page, with the header {name}")
+        method = request.headers[_ASKED_METHOD]
         headers = request.headers.get("access-control-request-headers", "").split(",")
         found = await self._shared(request, bucket, method, headers)
         if not found:

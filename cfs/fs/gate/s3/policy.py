@@ -17,7 +17,8 @@ import msgspec
 from cfs.core.api.s3 import Key
 from cfs.core.formats import UNREADABLE
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.policy_conditions import Condition, Values, read_conditions
+from cfs.fs.gate.s3.policy_conditions import Condition, Values, is_like, read_conditions
+from cfs.fs.gate.s3.policy_variables import LANGUAGE, check_variables, escaped
 from cfs.fs.gate.s3.wildcards import fits
 
 ARN = "arn:aws:s3:::"
@@ -43,7 +44,7 @@ class Statement(NamedTuple):
         return (
             any(one in self.principals for one in who)
             and any(fits(one, action.lower()) for one in self.actions) != self.not_actions
-            and any(fits(one, resource) for one in self.resources) != self.not_resources
+            and any(is_like(resource, one, values) for one in self.resources) != self.not_resources
             and all(condition.holds(values) for condition in self.conditions)
         )
 
@@ -54,6 +55,8 @@ def parse_policy(text: str, bucket: str) -> tuple[Statement, ...]:
     try:
         document = msgspec.json.decode(text.encode())
         statements = document["Statement"]
+        if document.get("Version") != LANGUAGE:
+            statements = msgspec.json.decode(escaped(text).encode())["Statement"]
     except (*UNREADABLE, KeyError, TypeError, UnicodeError):
         raise S3Error("MalformedPolicy", "a policy is JSON with a list named Statement") from None
     if isinstance(statements, dict):
@@ -61,6 +64,14 @@ def parse_policy(text: str, bucket: str) -> tuple[Statement, ...]:
     if not isinstance(statements, list):
         raise S3Error("MalformedPolicy", "a policy is JSON with a list named Statement")
     return tuple(_statement(one, bucket) for one in statements)
+
+
+def check_policy(text: str, bucket: str) -> None:
+    """Refuse a new policy unless all that it says is carried out. Raises MalformedPolicy."""
+    for statement in parse_policy(text, bucket):
+        compared = (said for condition in statement.conditions for said in condition.said)
+        for said in (*statement.resources, *compared):
+            check_variables(said)
 
 
 def _statement(said: Any, bucket: str) -> Statement:
@@ -125,4 +136,9 @@ def judge(
 def is_public(policy: str, bucket: str) -> bool:
     """Tell whether a policy lets everybody do something."""
     statements = parse_policy(policy, bucket) if policy else ()
-    return any(one.allows and "*" in one.principals for one in statements)
+    return any(
+        one.allows
+        and "*" in one.principals
+        and not any(condition.keeps_to_networks for condition in one.conditions)
+        for one in statements
+    )

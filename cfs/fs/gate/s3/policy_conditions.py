@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 from cfs.fs.gate.s3.ask import Ask
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.policy_variables import USER, fill, literal
 from cfs.fs.gate.s3.wildcards import fits
 
 Values = Callable[[str], str | None]
@@ -30,11 +31,13 @@ _QUERY = {
     "s3:prefix": "prefix", "s3:delimiter": "delimiter", "s3:max-keys": "max-keys",
     "s3:versionid": "versionId",
 }  # fmt: skip
-_OTHERS = {"aws:securetransport", "aws:sourceip", "aws:username", "s3:x-amz-copy-source"}
+_OTHERS = {"aws:securetransport", "aws:sourceip", USER, "s3:x-amz-copy-source"}
 _SENT = re.compile(
     r"s3:x-amz-(acl|content-sha256|grant-[a-z-]+|metadata-directive|server-side-encryption"
     r"|storage-class)"
 )
+_PREFIX_MIN = {4: 8, 6: 32}
+"""By version of IP: the widest network that is not the public."""
 
 
 def value_of(ask: Ask, name: str) -> str | None:
@@ -45,12 +48,22 @@ def value_of(ask: Ask, name: str) -> str | None:
         return str(ask.request.secure).lower()
     if name == "aws:sourceip":
         return ask.request.peer
-    if name == "aws:username":
+    if name == USER:
         return None if ask.user is None else ask.user.user
     found = ask.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
     if found is not None and name == "s3:x-amz-copy-source":
         return unquote(found).removeprefix("/")
     return found
+
+
+def is_like(has: str, said: str, values: Values) -> bool:
+    """Tell whether a text fits a pattern with wildcards and variables."""
+    pattern = fill(said, values(USER), literal)
+    return pattern is not None and _fits_filled(has, pattern)
+
+
+def _fits_filled(has: str, pattern: str) -> bool:
+    return fits(pattern, literal(has))
 
 
 def _is_in(has: str, said: str) -> bool:
@@ -73,7 +86,7 @@ def _by_number(compare: Callable[[float, float], bool]) -> Holds:
 _OPERATORS: dict[str, Holds] = {
     "stringequals": lambda has, said: has == said,
     "stringequalsignorecase": lambda has, said: has.lower() == said.lower(),
-    "stringlike": lambda has, said: fits(said, has),
+    "stringlike": _fits_filled,
     "bool": lambda has, said: has == said.lower(),
     "ipaddress": _is_in,
     "numericequals": _by_number(lambda has, said: has == said),
@@ -105,7 +118,17 @@ class Condition(NamedTuple):
             return str(has is None).lower() in self.said
         if has is None:
             return self.if_exists or self.negated
-        return any(self.compare(has, said) for said in self.said) != self.negated
+        quote = literal if self.compare is _fits_filled else str
+        filled = (fill(said, values(USER), quote) for said in self.said)
+        return any(one is not None and self.compare(has, one) for one in filled) != self.negated
+
+    @property
+    def keeps_to_networks(self) -> bool:
+        """Whether it holds in some networks only, none so wide that AWS calls it public."""
+        if self.key != "aws:sourceip" or self.compare is not _is_in or self.negated:
+            return False
+        networks = (ip_network(said, strict=False) for said in self.said)
+        return all(one.prefixlen >= _PREFIX_MIN[one.version] for one in networks)
 
 
 def read_conditions(said: Any) -> tuple[Condition, ...]:

@@ -57,7 +57,7 @@ class RemovalOperations:
 
     async def remove_many(self, ask: Ask) -> Response:
         """`DeleteObjects`: each by itself; the answer names those that stay, and why."""
-        await self._buckets.open(ask, writes=True)
+        await self._buckets.open(replace(ask, action="") if ask.user else ask, writes=True)
         body = await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
         tree = parse(body, "Delete")
         names = ("VersionId", "ETag", "LastModifiedTime", "Size")

@@ -12,7 +12,7 @@ from cfs.fs.gate.s3.documents import Content, Tree, parse
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.lifecycle import read_rules, rule_elements
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.policy import is_public, parse_policy
+from cfs.fs.gate.s3.policy import check_policy, is_public
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.settings import (
     CorsRule,
@@ -101,7 +101,7 @@ class SettingsOperations:
         body = await self._body(ask)
         check_size(body)  # first: a policy that was read stays in memory, whoever sent it
         text = body.decode("utf-8", "replace")
-        parse_policy(text, ask.bucket)
+        check_policy(text, ask.bucket)
         answer = await self._change(ask, policy=text)
         answer.status = 204
         return answer

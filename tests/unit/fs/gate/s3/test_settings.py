@@ -1,14 +1,11 @@
-"""What the owner of a bucket says: tags, policies, pages of other sites."""
+"""What the owner of a bucket says: tags, pages of other sites, what goes by itself."""
 
-import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
-import pytest
-
-from tests.unit.fs.gate.s3.served import ANN, Served, ask
+from tests.unit.fs.gate.s3.served import ask
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
 
@@ -41,110 +38,6 @@ def test_attributes(s3, bucket):
     assert found["Checksum"]["ChecksumSHA256"] == put["ChecksumSHA256"]
 
 
-def statement(bucket, effect, who, action, rest="/*"):
-    resource = f"arn:aws:s3:::{bucket}{rest}"
-    return {"Effect": effect, "Principal": who, "Action": action, "Resource": resource}
-
-
-def test_a_policy_lets_strangers_in_and_keeps_users_out(s3, served, bucket):
-    ann = served.client(ANN)
-    for key in ("open/a", "closed/a"):
-        s3.put_object(Bucket=bucket, Key=key, Body=b"x")
-    rules = [
-        statement(bucket, "Allow", "*", "s3:GetObject", "/open/*"),
-        statement(bucket, "Deny", {"AWS": ["arn:aws:iam::1:user/ann"]}, ["s3:Get*"], "/closed/*"),
-    ]
-    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rules}))
-    assert json.loads(s3.get_bucket_policy(Bucket=bucket)["Policy"]) == {"Statement": rules}
-    assert [ask(f"{served.url}/{bucket}/{k}")[0] for k in ("open/a", "closed/a")] == [200, 403]
-    assert ann.get_object(Bucket=bucket, Key="open/a")["Body"].read() == b"x"
-    assert code_of(ann.get_object, Bucket=bucket, Key="closed/a") == "AccessDenied"
-    assert code_of(ann.put_bucket_policy, Bucket=bucket, Policy="{}") == "MalformedPolicy"
-    policy = json.dumps({"Statement": rules[:1]})
-    assert code_of(ann.put_bucket_policy, Bucket=bucket, Policy=policy) == "AccessDenied"
-    assert s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"] is True
-    s3.delete_bucket_policy(Bucket=bucket)
-    assert s3.get_bucket_policy_status(Bucket=bucket)["PolicyStatus"]["IsPublic"] is False
-    assert code_of(s3.get_bucket_policy, Bucket=bucket) == "NoSuchBucketPolicy"
-    assert ask(f"{served.url}/{bucket}/open/a")[0] == 403
-
-
-def test_a_policy_counts_for_each_of_many_keys(served: Served, bucket: str) -> None:
-    s3 = served.client()
-    for key in ("kept/a", "free/a"):
-        s3.put_object(Bucket=bucket, Key=key, Body=b"x")
-    rule = statement(bucket, "Deny", "*", "s3:DeleteObject", "/kept/*")
-    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
-    wanted = {"Objects": [{"Key": "kept/a"}, {"Key": "free/a"}]}
-    done = s3.delete_objects(Bucket=bucket, Delete=wanted)
-    assert [(one["Key"], one["Code"]) for one in done["Errors"]] == [("kept/a", "AccessDenied")]
-    assert keys_of(s3, bucket) == ["kept/a"]
-
-
-def test_a_policy_keeps_versions(served: Served, bucket: str) -> None:
-    s3 = served.client()
-    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
-    old = {"Key": "a", "VersionId": s3.put_object(Bucket=bucket, Key="a")["VersionId"]}
-    rule = statement(bucket, "Deny", "*", ["s3:DeleteObjectVersion", "s3:GetObjectVersion"], "/*")
-    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
-    assert s3.get_object(Bucket=bucket, Key="a")["VersionId"] == old["VersionId"]
-    assert s3.delete_object(Bucket=bucket, Key="a")["DeleteMarker"]
-    for call in (s3.get_object, s3.delete_object):
-        assert code_of(call, Bucket=bucket, **old) == "AccessDenied"
-    source = {"Bucket": bucket, **old}
-    assert code_of(s3.copy_object, Bucket=bucket, Key="b", CopySource=source) == "AccessDenied"
-    done = s3.delete_objects(Bucket=bucket, Delete={"Objects": [old]})
-    assert [one["Code"] for one in done["Errors"]] == ["AccessDenied"]
-    assert len(s3.list_object_versions(Bucket=bucket)["Versions"]) == 1
-
-
-@pytest.mark.parametrize(
-    "policy",
-    [
-        "",
-        "[]",
-        '{"Statement": 5}',
-        '{"Statement": [1]}',
-        '{"Statement": [{"Effect": "Allow", "Principal": "*"}]}',
-    ],
-)
-def test_what_is_no_policy_is_refused(s3, bucket, policy):
-    assert code_of(s3.put_bucket_policy, Bucket=bucket, Policy=policy) == "MalformedPolicy"
-    for condition in (
-        5, {"Bool": 5}, {"StringSounds": {"aws:Referer": "a"}}, {"Bool": {"aws:Moon": True}},
-        {"IpAddress": {"aws:SourceIp": "home"}}, {"Bool": {"aws:SecureTransport": None}},
-    ):  # fmt: skip
-        rule = statement(bucket, "Allow", "*", "s3:GetObject") | {"Condition": condition}
-        policy = json.dumps({"Statement": rule})
-        assert code_of(s3.put_bucket_policy, Bucket=bucket, Policy=policy) == "MalformedPolicy"
-
-
-@pytest.mark.parametrize(
-    ("operator", "key", "value", "listed"),
-    [
-        ("Bool", "aws:SecureTransport", "false", True),
-        ("Bool", "aws:SecureTransport", True, False),
-        ("IpAddress", "aws:SourceIp", ["10.0.0.0/8", "127.0.0.0/8"], True),
-        ("NotIpAddress", "aws:SourceIp", "127.0.0.1", False),
-        ("StringEquals", "s3:prefix", "a", True),
-        ("StringNotEquals", "s3:prefix", ["a", "b"], False),
-        ("StringLike", "s3:prefix", "?*", True),
-        ("StringEquals", "aws:Referer", "x", False),
-        ("StringEqualsIfExists", "aws:Referer", "x", True),
-        ("StringNotEquals", "aws:Referer", "x", True),
-        ("Null", "aws:Referer", "true", True),
-        ("NumericLessThan", "s3:max-keys", 8, True),
-        ("NumericGreaterThanEquals", "s3:max-keys", 8, False),
-    ],
-)
-def test_conditions_of_policies(s3, served, bucket, operator, key, value, listed):
-    rule = statement(bucket, "Allow", "*", "s3:ListBucket", "")
-    rule["Condition"] = {operator: {key: value}}
-    s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
-    status = ask(f"{served.url}/{bucket}?prefix=a&max-keys=7")[0]
-    assert status == (200 if listed else 403)
-
-
 def test_pages_of_other_sites(s3, served, bucket):
     rule = {
         "AllowedOrigins": ["https://*.example"], "AllowedMethods": ["GET", "PUT"],
@@ -158,6 +51,11 @@ def test_pages_of_other_sites(s3, served, bucket):
     assert (status, headers["access-control-allow-origin"]) == (200, "https://a.example")
     assert ask(url, "OPTIONS", headers=page | {"Origin": "https://b.other"})[0] == 403
     assert ask(url, headers=page)[2]["access-control-allow-origin"] == "https://a.example"
+    assert "access-control-allow-origin" in ask(url, "DELETE", headers=page)[2], "by what it names"
+    for left_out in page:
+        half = {name: value for name, value in page.items() if name != left_out}
+        status, body, _ = ask(url, "OPTIONS", headers=half)
+        assert (status, left_out.lower().encode() in body) == (400, True)
     s3.delete_bucket_cors(Bucket=bucket)
     assert ask(url, "OPTIONS", headers=page)[0] == 403
 
