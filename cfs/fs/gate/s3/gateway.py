@@ -39,6 +39,8 @@ from cfs.net.ports import Entropy, Threads, WallClock
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 """What can be the name of a header."""
+_BREAKS = re.compile(r"\r\n|[\0-\x08\n-\x1f\x7f]")
+"""What no value of a header has (RFC 9110, 5.5)."""
 _ASKED_METHOD = "access-control-request-method"
 
 
@@ -164,8 +166,11 @@ def refuse(status: int, reason: str, request_id: str) -> Response:
 
 def _in_lines(headers: Mapping[str, str]) -> dict[str, str]:
     """Give what headers can say: queries, forms, rules and programs on a mount can say anything."""
-    return {
-        name: value if value.isprintable() else " ".join(value.replace("\0", " ").splitlines())
-        for name, value in headers.items()
-        if _TOKEN.fullmatch(name)
-    }
+    return {name: _in_a_line(value) for name, value in headers.items() if _TOKEN.fullmatch(name)}
+
+
+def _in_a_line(value: str) -> str:
+    """Give a value as Latin-1 if it is that, else as the bytes of UTF-8, which browsers read."""
+    if not value.isascii() and max(value) > "\xff":
+        value = value.encode("utf-8", "replace").decode("latin-1")
+    return value if value.isprintable() else _BREAKS.sub(" ", value).rstrip(" ")

@@ -1,8 +1,8 @@
 """Presigned addresses of version 2: what aws and boto3 still make where nobody says otherwise.
 
-Signed by HMAC-SHA1 are the method, the path, the time at which the address ends, and those words of
-the query that name an operation or change the answer. Requests signed so by a header are refused:
-any client can do better.
+Signed by HMAC-SHA1 are the method, the path, the time at which the address ends, the headers
+`x-amz-` (which may stand in the query), and those words of the query that name an operation or
+change the answer. Requests signed so by a header are refused: any client can do better.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import hmac
 
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.scalars import read_decimal
-from cfs.fs.gate.s3.signed import KeyOf, Query, Signed, known
+from cfs.fs.gate.s3.signed import BLANKS, KeyOf, Query, Signed, known
 from cfs.net.http.message import Request
 
 _COVERED = frozenset({
@@ -40,7 +40,9 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
         raise S3Error("AccessDenied", "Request has expired")
     key = known(key_of, access)
     headers = request.headers
-    own = sorted((name, value) for name, value in headers.items() if name.startswith("x-amz-"))
+    query = [(_as_header(name), _as_header(value)) for name, value in query]
+    sent = {**{name.lower(): value for name, value in query}, **headers}
+    own = sorted((name, value) for name, value in sent.items() if name.startswith("x-amz-"))
     words = sorted((name, value) for name, value in query if name in _COVERED)
     resource = path
     if words:
@@ -51,7 +53,7 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
             headers.get("content-md5", ""),
             headers.get("content-type", ""),
             expires,
-            *(f"{name}:{value.strip()}" for name, value in own),
+            *(f"{name}:{value.strip(BLANKS)}" for name, value in own),
             resource,
         )
     )
@@ -63,3 +65,8 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
             AWSAccessKeyId=access, StringToSign=text,
         )  # fmt: skip
     return Signed(key=key)
+
+
+def _as_header(text: str) -> str:
+    """Give a text of the query as headers are read: a character for each byte."""
+    return text.encode("utf-8", "surrogateescape").decode("latin-1")

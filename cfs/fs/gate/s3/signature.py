@@ -20,7 +20,7 @@ from urllib.parse import quote, unquote_to_bytes
 from cfs.fs.gate.s3 import old_address
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.scalars import read_decimal, read_http_date
-from cfs.fs.gate.s3.signed import ALGORITHM, KeyOf, Query, Signed, known
+from cfs.fs.gate.s3.signed import ALGORITHM, BLANKS, KeyOf, Query, Signed, known
 from cfs.net.http.message import Request
 
 UNSIGNED = "UNSIGNED-PAYLOAD"
@@ -30,7 +30,7 @@ _UNRESERVED = "-_.~"
 _STAMP = re.compile(r"\d{8}T\d{6}Z")
 _PLAIN = re.compile(r"[-_.~0-9A-Za-z]*")
 """Is the same encoded and decoded, as most of a query is."""
-_BLANKS = re.compile(" +")
+_GAPS = re.compile(" +")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,7 +107,7 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
             request.method,
             quote(unquote_to_bytes(request.path), safe="/" + _UNRESERVED),
             "&".join(f"{n}={v}" for n, v in sorted((_encoded(n), _encoded(v)) for n, v in query)),
-            *(f"{n}:{_BLANKS.sub(' ', request.headers.get(n, '').strip())}" for n in names),
+            *(f"{n}:{_GAPS.sub(' ', request.headers.get(n, '').strip(BLANKS))}" for n in names),
             "",
             claim.signed_headers,
             claim.payload,

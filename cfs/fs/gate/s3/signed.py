@@ -11,6 +11,8 @@ from cfs.core.api.s3 import Key
 from cfs.fs.gate.s3.errors import S3Error
 
 ALGORITHM = "AWS4-HMAC-SHA256"
+BLANKS = " \t"
+"""Trimmed off signed headers; not 0x85 and 0xA0, with which letters of UTF-8 end."""
 KeyOf = Callable[[str], Key | None]
 """Gives an access key by its public half."""
 Query = list[tuple[str, str]]

@@ -1,0 +1,38 @@
+"""What people write into headers and addresses is signed as they meant it, and comes back so."""
+
+import pytest
+
+from tests.unit.fs.gate.s3.served import Served, ask
+
+
+def test_headers_stand_in_an_old_address_and_are_signed(served: Served, bucket: str) -> None:
+    s3 = served.client(signature_version="s3")
+    said = {"Bucket": bucket, "Key": "a", "ContentType": "", "Metadata": {"a": "", "b": "1"}}
+    address = s3.generate_presigned_url("put_object", said)
+    assert ask(f"{address}&x-amz-meta-c=1", "PUT", b"x")[0] == 403
+    assert ask(address, "PUT", b"x")[0] == 200
+    assert served.client().head_object(Bucket=bucket, Key="a")["Metadata"] == said["Metadata"]
+
+
+@pytest.mark.parametrize("version", ["s3", "s3v4"])
+@pytest.mark.parametrize(("name", "encoding"), [("größe", "latin-1"), ("Å 表", "utf-8")])
+def test_an_address_names_a_download_in_any_script(
+    served: Served, bucket: str, version: str, name: str, encoding: str
+) -> None:
+    s3, here = served.client(signature_version=version), {"Bucket": bucket, "Key": name}
+    served.client().put_object(**here)
+    wish = f'attachment; filename="{name}.pdf"'
+    address = s3.generate_presigned_url("get_object", here | {"ResponseContentDisposition": wish})
+    status, _, headers = ask(address)
+    assert status == 200
+    assert headers["content-disposition"].encode("latin-1") == wish.encode(encoding)
+
+
+@pytest.mark.parametrize("name", ["voilà", "Å", "Åse", "日本語の入力"])
+def test_utf_8_in_a_header_comes_back_byte_for_byte(served: Served, bucket: str, name: str) -> None:
+    """Read as Latin-1, the bytes 0x85 and 0xA0 are a line's end and a blank."""
+    s3, here = served.client(), {"Bucket": bucket, "Key": "a"}
+    wish = f"attachment; filename={name}"
+    s3.put_object(**here, ContentDisposition=wish)
+    headers = ask(s3.generate_presigned_url("get_object", here))[2]
+    assert headers["content-disposition"].encode("latin-1") == wish.encode()
