@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 import crc32c
@@ -45,15 +45,23 @@ ALGORITHMS: dict[str, Callable[[], Digest]] = {
     "crc64nvme": lambda: _Crc(checksums.crc64nvme, 8),
     "sha1": lambda: hashlib.sha1(usedforsecurity=False),
     "sha256": hashlib.sha256,
+    "sha512": hashlib.sha512,
+    "md5": lambda: hashlib.md5(usedforsecurity=False),
 }
 """By the end of the header that carries them."""
 
 
+def named_in(headers: Iterable[str]) -> list[str]:
+    """Give the algorithms of the checksums that headers carry, be they known here or not."""
+    names = (name.removeprefix(PREFIX) for name in headers if name.startswith(PREFIX))
+    return [name for name in names if name not in {"algorithm", "mode", "type"}]
+
+
 def make(name: str) -> Digest:
-    """Begin a checksum. Raises InvalidRequest for one that S3 does not have."""
+    """Begin a checksum. Raises InvalidRequest for one that is not there."""
     if name not in ALGORITHMS:
         known = ", ".join(ALGORITHMS).upper()
-        raise S3Error("InvalidRequest", f"{name.upper()} is no checksum; there are {known}")
+        raise S3Error("InvalidRequest", f"{name.upper()} is no checksum here; there are {known}")
     return ALGORITHMS[name]()
 
 

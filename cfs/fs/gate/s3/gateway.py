@@ -23,7 +23,7 @@ from cfs.fs.gate.s3.form_operations import Check, FormOperations
 from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.listing import Lister
 from cfs.fs.gate.s3.object_operations import ObjectOperations
-from cfs.fs.gate.s3.operations import COPIES, WORDS, Operation, missing, table_of
+from cfs.fs.gate.s3.operations import COPIES, Operation, missing, table_of, word_of
 from cfs.fs.gate.s3.removal_operations import RemovalOperations
 from cfs.fs.gate.s3.settings_operations import SettingsOperations
 from cfs.fs.gate.s3.signature import parse_query, verify
@@ -119,11 +119,11 @@ class Gateway:
         self, request: Request, query: Mapping[str, str], bucket: str, key: bytes
     ) -> Operation:
         level = "object" if key else "bucket" if bucket else "service"
-        word = next((word for word in WORDS if word in query), "")
+        word = word_of(request.method, level, query)
         copies = "+copy" if key and "x-amz-copy-source" in request.headers else ""
         found = self._table.get((request.method, level, word + copies))
         if found is None:
-            raise missing(request.method, level, word)
+            raise missing(request.method, level, word, query)
         return found
 
     async def _preflight(self, request: Request, bucket: str) -> Response:

@@ -37,7 +37,10 @@ _REFUSED = {
     "x-amz-server-side-encryption-customer-algorithm": "encryption by a customer's key",
     "x-amz-object-lock-mode": "object lock",
     "x-amz-object-lock-legal-hold": "object lock",
-    "x-amz-website-redirect-location": "a website",
+    "x-amz-object-lock-event-hold": "object lock",
+    "x-amz-object-lock-retain-until-date": "object lock",
+    "x-amz-write-offset-bytes": "appending to an object",
+    "x-amz-website-redirect-location": "website",
 }
 
 

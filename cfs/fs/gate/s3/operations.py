@@ -2,11 +2,16 @@
 
 Each row has the operation's name, what bucket policies call it, and who carries it out. What has no
 row answers `NotImplemented` by its name.
+
+S3 adds operations by adding a word without a value to the query: `DELETE /b/k?annotation`. So a
+request that changes something and has such a word that is not known here is refused. Passed over,
+the word would leave a request to delete the object.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import re
+from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import NamedTuple
 
 from cfs.fs.gate.s3.access_lists import AccessLists
@@ -42,6 +47,41 @@ WORDS = {
     "versioning": "Versioning", "versions": "Versions", "website": "Website",
 }  # fmt: skip
 """Words of a query that name an operation, and what they add to its name."""
+_NAMES = {
+    ("GET", "bucket", "abac"): "GetBucketAbac",
+    ("PUT", "bucket", "abac"): "PutBucketAbac",
+    ("GET", "bucket", "default-storage-class"): "GetBucketDefaultStorageClass",
+    ("PUT", "bucket", "default-storage-class"): "PutBucketDefaultStorageClass",
+    ("PUT", "bucket", "object-lock"): "PutObjectLockConfiguration",
+    ("PUT", "bucket", "publicAccessBlock"): "PutPublicAccessBlock",
+    ("DELETE", "bucket", "publicAccessBlock"): "DeletePublicAccessBlock",
+    ("GET", "bucket", "session"): "CreateSession",
+    ("GET", "object", "annotation"): "GetObjectAnnotation",
+    ("PUT", "object", "annotation"): "PutObjectAnnotation",
+    ("DELETE", "object", "annotation"): "DeleteObjectAnnotation",
+    ("PUT", "object", "encryption"): "UpdateObjectEncryption",
+    ("GET", "object", "part"): "GetPart",
+    ("PUT", "object", "renameObject"): "RenameObject",
+    ("POST", "object", "restore"): "RestoreObject",
+    ("POST", "object", "select"): "SelectObjectContent",
+    **{
+        (method, "bucket", word): f"{verb}BucketMetadata{kind}Configuration"
+        for method, verb in (("POST", "Create"), ("GET", "Get"), ("DELETE", "Delete"))
+        for word, kind in (("metadataConfiguration", ""), ("metadataTable", "Table"))
+    },
+    **{
+        ("PUT", "bucket", f"metadata{kind}"): f"UpdateBucketMetadata{kind}Configuration"
+        for kind in ("AnnotationTable", "InventoryTable", "JournalTable")
+    },
+}
+"""Operations that are not there, and whose names do not follow from `WORDS`."""
+_LISTS = {
+    "analytics": "id", "annotation": "annotationName", "intelligent-tiering": "id",
+    "inventory": "id", "metrics": "id",
+}  # fmt: skip
+"""A GET with one of these words lists them all, unless this parameter names one."""
+_NEW_WORD = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
+"""What may name an operation; the others are headers in a query, and parameters left empty."""
 
 
 class Operation(NamedTuple):
@@ -116,9 +156,22 @@ def table_of(
     return {row[:3]: Operation(row[3], row[4] or row[3], row[5]) for row in rows}
 
 
-def missing(method: str, level: str, word: str) -> S3Error:
+def word_of(method: str, level: str, query: Mapping[str, str]) -> str:
+    """Give the word of a query that names the operation; empty: it is the plain one."""
+    bare = [word for word, value in query.items() if not value]
+    found = [word for word in bare if (method, level, word) in _NAMES]
+    found += [word for word in WORDS if word in query]
+    if method not in {"GET", "HEAD"}:
+        found += filter(_NEW_WORD.fullmatch, bare)
+    return found[0] if found else ""
+
+
+def missing(method: str, level: str, word: str, query: Container[str] | None = None) -> S3Error:
     """Say what was asked for and is not there."""
     if method not in _VERBS:
         return S3Error("MethodNotAllowed", f"{method} is nothing that can be done here")
-    name = f"{_VERBS[method]}{level.title()}{WORDS.get(word, '')}"
+    usual = _VERBS[method] + level.title() + WORDS.get(word, word and f"?{word}")
+    name = _NAMES.get((method, level, word), usual)
+    if method == "GET" and word in _LISTS and query is not None and _LISTS[word] not in query:
+        name = f"List{name.removeprefix('Get')}s"
     return S3Error("NotImplemented", f"{name} is not there; see docs/s3.md for what is")

@@ -97,7 +97,7 @@ class Payload:
         self._wanted.append((self._digest(hashlib.sha256()), bytes.fromhex(said), wrong))
 
     def _choose_checksum(self, headers: Mapping[str, str]) -> None:
-        given = [name for name in digests.ALGORITHMS if digests.PREFIX + name in headers]
+        given = digests.named_in(headers)
         trailer = headers.get("x-amz-trailer", "").strip().lower()
         if trailer.startswith(digests.PREFIX):
             given.append(trailer.removeprefix(digests.PREFIX))

@@ -57,7 +57,10 @@ class SettingsOperations:
 
     async def put_versioning(self, ask: Ask) -> Response:
         """`PutBucketVersioning`."""
-        status = parse(await self._body(ask), "VersioningConfiguration").get("Status").strip()
+        said = parse(await self._body(ask), "VersioningConfiguration")
+        if said.get("MfaDelete", "").strip() == ENABLED:
+            raise S3Error("NotImplemented", "there is no MFA delete here")
+        status = said.get("Status").strip()
         if status not in {ENABLED, SUSPENDED}:
             raise S3Error("MalformedXML", f"Status is {ENABLED} or {SUSPENDED}")
         return await self._change(ask, versioning=status)

@@ -104,6 +104,7 @@ class UploadOperations:
             upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
             expected = ask.headers.get(digests.PREFIX + upload.record.algorithm, "")
             join = await self._uploads.plan(bucket, upload, wanted, expected)
+            _check_size(ask, sum(join.notes.parts))
         except (FsError, S3Error) as error:
             notes = await self._done_before(bucket, ask, wanted, error)
             return Response(headers=XML | version_header(notes), body=_completed(ask, notes))
@@ -242,6 +243,13 @@ def _page(
         else:
             uploads.append(upload)
     return uploads, common, False
+
+
+def _check_size(ask: Ask, size: int) -> None:
+    """Refuse parts that do not give the size that the client expects. Raises InvalidRequest."""
+    said = ask.headers.get("x-amz-mp-object-size")
+    if said is not None and read_decimal(said) != size:
+        raise S3Error("InvalidRequest", f"the parts have {size} bytes together, not {said}")
 
 
 def _completed(ask: Ask, notes: Notes) -> bytes:
