@@ -1,7 +1,7 @@
 """The S3 gateway: objects are files, buckets are directories (`docs/design/s3.md`).
 
 gateway     takes requests, finds the operation, words errors
-ask         one request, taken apart
+ask         one request, taken apart; `query_headers`
 hosts       buckets in the host name
 signature   who sent it: Signature Version 4
 payload     its body, unwrapped and checked

@@ -24,6 +24,7 @@ from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.listing import Lister
 from cfs.fs.gate.s3.object_operations import ObjectOperations
 from cfs.fs.gate.s3.operations import COPIES, Operation, missing, table_of, word_of
+from cfs.fs.gate.s3.query_headers import with_query_headers
 from cfs.fs.gate.s3.removal_operations import RemovalOperations
 from cfs.fs.gate.s3.settings_operations import SettingsOperations
 from cfs.fs.gate.s3.signature import parse_query, verify
@@ -99,9 +100,10 @@ class Gateway:
         if request.method == "OPTIONS":
             return await self._preflight(request, bucket)
         values = dict(query)
-        operation = self._operation(request, values, bucket, key)
+        meant = with_query_headers(request, values)
+        operation = self._operation(meant, values, bucket, key)
         ask = Ask(
-            request=request, query=values, bucket=bucket, key=key, action=operation.action,
+            request=meant, query=values, bucket=bucket, key=key, action=operation.action,
             signed=await self._judged(
                 lambda keys, now_s: verify(request, query, keys, now_s, path)
             ), access=self._access.table,

@@ -21,7 +21,7 @@ from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX
 from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.reading import Span, parse_range, read
+from cfs.fs.gate.s3.reading import Span, checksum, parse_range, read
 from cfs.fs.gate.s3.tagging import check_tags, read_tags, tag_elements
 from cfs.fs.gate.s3.tree import Bucket, Found, Goal, Tree, anew
 from cfs.fs.gate.s3.versions import NULL, Versions
@@ -127,7 +127,7 @@ class ObjectOperations:
         itself = source == (ask.bucket, ask.key, "")
         if itself and not replaces:
             raise S3Error("InvalidRequest", "an object is copied to itself only to change metadata")
-        after = noted(ask.headers) if replaces else notes
+        after = noted(told(ask)) if replaces else notes
         if ask.headers.get("x-amz-tagging-directive", "COPY").upper() == "REPLACE":
             after.tags = noted(ask.headers).tags
         else:
@@ -136,6 +136,10 @@ class ObjectOperations:
         after.parts, after.part_sums = notes.parts, notes.part_sums
         after.composite = notes.composite
         bucket = await self._buckets.open(ask, writes=True)
+        name = ask.headers.get("x-amz-checksum-algorithm", "").lower()
+        if name and name not in notes.checksum:
+            value = await checksum(self.files, found, bucket.visitor, name, self._writer.threads)
+            after.checksum, after.part_sums, after.composite = {name: value}, {}, False
         goal = await self.versions.begin(bucket, ask.key, after)
         stored = await self._copy(bucket, ask, found, after, goal)
         answer = xml(

@@ -12,6 +12,7 @@ import hashlib
 import hmac
 
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.query_headers import as_header
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.signed import BLANKS, KeyOf, Query, Signed, known
 from cfs.net.http.message import Request
@@ -40,10 +41,10 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
         raise S3Error("AccessDenied", "Request has expired")
     key = known(key_of, access)
     headers = request.headers
-    query = [(_as_header(name), _as_header(value)) for name, value in query]
-    sent = {**{name.lower(): value for name, value in query}, **headers}
+    # Of a name that is there twice, the value that is carried out.
+    sent = {**{as_header(name.lower()): as_header(v) for name, v in values.items()}, **headers}
     own = sorted((name, value) for name, value in sent.items() if name.startswith("x-amz-"))
-    words = sorted((name, value) for name, value in query if name in _COVERED)
+    words = sorted((name, as_header(value)) for name, value in query if name in _COVERED)
     resource = path
     if words:
         resource += "?" + "&".join(f"{name}={value}" if value else name for name, value in words)
@@ -65,8 +66,3 @@ def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: st
             AWSAccessKeyId=access, StringToSign=text,
         )  # fmt: skip
     return Signed(key=key)
-
-
-def _as_header(text: str) -> str:
-    """Give a text of the query as headers are read: a character for each byte."""
-    return text.encode("utf-8", "surrogateescape").decode("latin-1")

@@ -12,11 +12,16 @@ import trio
 
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
+from cfs.fs.gate.s3 import digests
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.notes import size_of
 from cfs.fs.gate.s3.tree import Found, Visitor
 from cfs.net.http.message import Buffer, Pieces
+from cfs.net.ports import Threads
 
 PIECE_BYTES = 1 << 20
+SUMMED_BYTES_MAX = 5 << 30
+"""Of an object that is read while its client waits; AWS copies no larger one at once."""
 _RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})\s*)?-\s*([0-9]{0,30})")
 _EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
@@ -74,6 +79,22 @@ async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buff
         return pieces
     async with aclosing(pieces):
         return b"".join([bytes(piece) async for piece in pieces])
+
+
+async def checksum(
+    files: Files, found: Found, visitor: Visitor, name: str, threads: Threads
+) -> str:
+    """Read an object for its checksum, in base64. Raises InvalidRequest."""
+    digest, size = digests.make(name), size_of(found.attr)
+    if size > SUMMED_BYTES_MAX:
+        raise S3Error(
+            "InvalidRequest", "a copy of more than 5 GiB gets no new checksum: ask for none"
+        )
+    if size:
+        async with aclosing(_pieces(files, found.attr.ino, visitor, Span(0, size))) as pieces:
+            async for piece in pieces:
+                await threads.run(digest.update, piece)
+    return digests.encode(digest.digest())
 
 
 async def _pieces(files: Files, ino: int, visitor: Visitor, span: Span) -> Pieces:

@@ -55,6 +55,7 @@ class Writer:
 
     def __init__(self, tree: Tree, threads: Threads, entropy: Entropy) -> None:
         self._files: Files = tree.files
+        self.threads = threads
         self._checks = Checks(threads)
         self._unfinished = Unfinished(tree.files, entropy)
         self._landings: list[Landing] = []

@@ -2,6 +2,7 @@
 
 import base64
 import hashlib
+import random
 import re
 from typing import Any
 
@@ -114,3 +115,13 @@ def test_no_second_factor_is_promised(served: Served, bucket: str) -> None:
     said = {"Status": "Enabled", "MFADelete": "Enabled"}
     assert code_of(put, Bucket=bucket, VersioningConfiguration=said) == "NotImplemented"
     put(Bucket=bucket, VersioningConfiguration=said | {"MFADelete": "Disabled"})
+
+
+@pytest.mark.parametrize("size", [0, 5, (2 << 20) + 1])
+def test_a_copy_gets_the_checksum_that_is_asked_for(served: Served, bucket: str, size: int) -> None:
+    s3, body = served.client(), random.Random(size).randbytes(size)
+    s3.put_object(Bucket=bucket, Key="a", Body=body)
+    s3.copy_object(Bucket=bucket, Key="b", CopySource=f"{bucket}/a", ChecksumAlgorithm="SHA256")
+    found = s3.get_object(Bucket=bucket, Key="b", ChecksumMode="ENABLED")
+    assert found["Body"].read() == body
+    assert base64.b64decode(found["ChecksumSHA256"]) == hashlib.sha256(body).digest()
