@@ -1,6 +1,8 @@
+import functools
 import re
 import shlex
 from pathlib import Path
+from typing import Any
 
 import pytest
 import typer
@@ -14,6 +16,12 @@ from cfs.cli.manual import _walk, pages
 TOP = Path(__file__).parents[3]
 
 
+@functools.cache
+def top_command() -> Any:
+    """Build all commands once: it takes a quarter of a second."""
+    return typer.main.get_command(tree())
+
+
 def test_manual_pages_say_what_the_commands_say():
     made = pages()
     committed = {p.name: p.read_text() for p in (TOP / "man").glob("*.1")}
@@ -25,7 +33,7 @@ def test_the_page_on_configuration_says_what_the_code_says():
 
 
 def test_shells_complete_what_the_commands_take():
-    made = completion.text_of(typer.main.get_command(tree()))
+    made = completion.text_of(top_command())
     assert completion.FILE.read_text() == made, "run 'make man'"
 
 
@@ -38,7 +46,7 @@ def commands(command, *words):
 
 
 def test_messages_name_commands_that_exist():
-    there = commands(typer.main.get_command(tree()))
+    there = commands(top_command())
     groups = {words[:count] for words in there for count in range(1, len(words))}
     wrong, heads = [], f"(?:{'|'.join(GROUPS)})"
     for path in sorted((TOP / "cfs").rglob("*.py")):
@@ -55,7 +63,7 @@ def test_messages_name_commands_that_exist():
 
 def accept(line, *, whole=True):
     """Have a command parse what is typed after it; give its words. `whole`: nothing is left out."""
-    command, words, name = typer.main.get_command(tree()), shlex.split(line)[1:], ["cfs"]
+    command, words, name = top_command(), shlex.split(line)[1:], ["cfs"]
     while hasattr(command, "commands"):
         if not (words or whole):
             return " ".join(name)
@@ -88,7 +96,7 @@ def test_pages_type_commands_and_options_that_exist():
 
 
 def test_every_command_has_an_example_that_it_takes():
-    there = {"cfs " + " ".join(words) for words in commands(typer.main.get_command(tree()))}
+    there = {"cfs " + " ".join(words) for words in commands(top_command())}
     assert {accept(line) for line in LINES} == there
 
 
@@ -113,7 +121,7 @@ def test_help_ends_with_examples():
 def test_what_only_shows_something_shows_it_to_programs_too():
     shows = {"check", "diff", "events", "explain", "findings", "jobs", "list", "settings", "show",
              "status", "top"}  # fmt: skip
-    without = [name for name, command in _walk(typer.main.get_command(tree()), "cfs")
+    without = [name for name, command in _walk(top_command(), "cfs")
                if name.split()[-1] in shows
                and not any("--json" in p.opts for p in command.params)]  # fmt: skip
     assert without == []
