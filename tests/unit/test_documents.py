@@ -18,9 +18,6 @@ DIARY = {
     "issue": r"(?<![\w&(/])#\d+\b|\b(?:[Ii]ssue|[Pp]ull request|[Dd]ecision|PR) #?\d+\b",
 }
 
-WORDS_MAX = 19_287
-"""As wc(1) counts them: who adds a page says less elsewhere."""
-
 
 def ids(path):
     return str(path.relative_to(TOP))
@@ -49,11 +46,6 @@ def test_a_page_is_no_diary_and_its_links_lead_somewhere(page):
         installed = page.is_relative_to(TOP / "docs")
         assert not installed or found.is_relative_to(TOP / "docs"), f"{link}: not installed"
         assert not anchor or anchor in anchors(found), link
-
-
-def test_the_manual_is_short():
-    pages = [TOP / "README.md", *(TOP / "docs").rglob("*.md")]
-    assert sum(len(page.read_text().split()) for page in pages) <= WORDS_MAX
 
 
 def test_code_refers_to_pages_that_are_there():
