@@ -37,6 +37,7 @@ TABLE = {
     2: "the cluster has a level: older software is refused by name; another site can follow; "
     "chunks can be sealed anew, and volume keys retired",
     3: "journals: a small fsync takes one round trip",
+    4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
 }
 SITES = 2
 """Another site can follow from this one on."""

@@ -135,7 +135,7 @@ def test_nothing_old_takes_part_once_the_upgrade_is_finished(fleet, was, old, ne
         shown = ("admin", "upgrade", "status", *admin(cluster))
         until(lambda: "mnt2" not in new.cfs(*shown).stdout, seconds=60, what="mnt2 seen")
     new.cfs(*finish, *["--shut-out"] * FULL)
-    assert "at level 3" in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
+    assert "at level 4" in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
 
     new.cfs("admin", "backup", tmp_path / "backup", *admin(cluster))
     token = new.cfs("node", "token", "--role", "client", *admin(cluster)).stdout.strip()

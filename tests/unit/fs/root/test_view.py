@@ -136,7 +136,7 @@ def test_a_directory_rises_with_its_cluster_and_stays_the_same_node(
         assert (member.read_bytes() == first) == (level == 1)
         assert member.read_bytes()[0] == level
         assert home.membership() == who
-    monkeypatch.delitem(levels.TABLE, 3)
+    monkeypatch.setattr(levels, "TABLE", {1: "", 2: ""})
     with pytest.raises(Newer, match=f"the cluster of {tmp_path} is at level 3"):
         home.membership()
     member.write_bytes(b"\x43" + member.read_bytes()[1:])  # a bit that fell over
