@@ -79,8 +79,13 @@ class Follower:
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
         connect: Connect, data: DataPath, worker: Worker, invite: Callable[[], Awaitable[str]],
         standing: Standing, room: Callable[[], int | None],
+        raise_level: Callable[[], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
-        """`invite` makes an invitation to this site; `room`: see `_fits`."""
+        """`invite` makes an invitation to this site; `room`: see `_fits`.
+
+        `raise_level` does what `cfs admin upgrade finish` does.
+        """
+        self._raise_level = raise_level
         self._standing = standing
         self._room = room
         self._all = all_shards
@@ -174,7 +179,23 @@ class Follower:
             if not there.can_call:  # for the day when it follows
                 invitation = await self._invite()
                 await link.ask("site.introduce", Introduce(invitation=invitation))
+            await self._match_level(link)
             await self.pass_over(link, there)
+
+    async def _match_level(self, link: Link) -> None:
+        """Raise a secondary that holds no data yet to the feature level of its primary.
+
+        Once it holds data, giving up the way back to older software is the operator's decision.
+        """
+        known, wanted = self._known(), levels.of_records(link.map.level)
+        is_empty = not known.moment and known.term == 1
+        if not is_empty or not self._replica.require().level < wanted == levels.newest():
+            return
+        if self._raise_level is not None:
+            try:
+                await self._raise_level()
+            except Refused as error:  # as a rule, a node that is still starting
+                raise Unavailable(f"{link.map.name} is at level {wanted}; {error}") from error
 
     async def _pause(self, began: float, *, failed: bool) -> None:
         """Wait for the next pass, by the period that is set by then."""

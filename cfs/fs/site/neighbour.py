@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 
 import trio
 
-from cfs.core.api.admin import A, Request, TokenCreate
+from cfs.core.api.admin import A, Request, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
 from cfs.fs.client.files import Files
 from cfs.fs.root.all_shards import AllShards
@@ -57,6 +57,7 @@ class Neighbour:
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, standing=standing, room=room,
+            raise_level=lambda: administer(UpgradeFinish()),
         )  # fmt: skip
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
