@@ -125,7 +125,7 @@ def packer(kind: type) -> Callable[[Any], bytes]:
     news = _news(kind)
     if news is None:
         return _encode
-    return (lambda record: _encode(_cut(record))) if news.inside else news.encode
+    return (lambda record: _encode(_cut(record))) if news.cuts_inside else news.encode
 
 
 def pack(record: Any) -> bytes:
@@ -184,6 +184,8 @@ class _News:
             for one in held(kind) - {kind}
         )
         """A field may hold something that came later."""
+        self.cuts_inside = any(later_fields(one) for one in held(kind) - {kind})
+        """A field may hold a record with later fields: only then is each field looked at."""
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)
         self._heads = [_head(count - less) for less in range(len(later) + 1)]
@@ -235,7 +237,7 @@ def _cut(value: Any) -> Any:
         news = _news(type(value))
         if news is None:
             return value
-        if not news.inside:
+        if not news.cuts_inside:
             return msgspec.Raw(news.encode(value))
         fields = msgspec.structs.astuple(value)
         return (*news.tag, *map(_cut, fields[: len(fields) - news.silent(value)]))

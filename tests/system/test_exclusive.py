@@ -8,6 +8,7 @@ import pytest
 
 from tests.system.cluster import cfs, full, run, until
 
+OPTIONS = ("--newest-level",)
 OPERATIONS = full(100_000, 1_500)
 
 
@@ -54,14 +55,33 @@ def test_exclusive(cluster, alone, tmp_path):
     words = (sys.executable, "-m", "tests.system.fsx", point / "fsx", local, 1, OPERATIONS)
     assert "equal" in run(*words, timeout=full(1800, 300)).stdout
     _clone_and_restore_beside(cluster, point / "tree")
+    _protect_cached_writes(point / "audit")
     (point / "last").write_bytes(b"written back when it is unmounted")
     cfs("umount", point)
     cfs("mount", "--dir", others, cluster.mount)
     assert (cluster.mount / "last").read_bytes() == b"written back when it is unmounted"
     assert (cluster.mount / "whole").read_bytes() == b"x" * 4_999 + b"y" + b"x" * 5_000
+    assert (cluster.mount / "audit").read_bytes() == b"one two " + bytes(3 << 20) + b" three"
     assert (cluster.mount / "whole").stat().st_mtime == 2_000
     until(lambda: (cluster.mount / "log").stat().st_size == 2_500, seconds=5, what="the log")
     cfs("umount", cluster.mount)
+
+
+def _protect_cached_writes(path):
+    """Writes that only the kernel has survive chattr, and whole pages still append."""
+    with path.open("ab", buffering=0) as log:
+        log.write(b"one ")
+        run("chattr", "+i", path)
+        os.fsync(log.fileno())
+        run("chattr", "-i", "+a", path)
+        log.write(b"two ")
+        log.write(bytes(3 << 20))
+        os.fsync(log.fileno())
+    with path.open("ab") as log:
+        log.write(b" three")
+    with pytest.raises(PermissionError):
+        path.write_bytes(b"")
+    run("chattr", "-a", path)
 
 
 def _clone_and_restore_beside(cluster, top):

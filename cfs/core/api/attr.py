@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+from cfs.core.api.protection import Protection
+from cfs.core.levels import Since
 
 TIME_MAX = (1 << 63) - 1
 """Times that are stored, nanoseconds since the epoch, lie between this and as much below zero."""
@@ -51,6 +56,8 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The quota tree it belongs to, by the inode of its top; 0: none."""
     charged: int = 0
     """Files: the size that room was promised for; see `cfs.core.api.quota`."""
+    protection: Annotated[Protection | None, Since(4)] = None
+    """File attributes (chattr), retention and legal hold; see `core.meta.protection`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -16,7 +16,7 @@ Every reply carries `at`, the shard's applied index it reflects; a cache keeps t
 from __future__ import annotations
 
 import enum
-from typing import Any, TypeAlias
+from typing import Annotated, Any, ClassVar, TypeAlias
 
 import msgspec
 
@@ -34,6 +34,7 @@ from cfs.core.api.locking import LockHolder as LockHolder
 from cfs.core.api.locking import LockKind as LockKind
 from cfs.core.api.locking import LockWait as LockWait
 from cfs.core.api.locking import LockWaitReply as LockWaitReply
+from cfs.core.api.protection import PROTECTION_LEVEL, Retention
 from cfs.core.api.quota import Charge as Charge
 from cfs.core.api.ranges import CopyRange as CopyRange
 from cfs.core.api.ranges import MakeOrphan as MakeOrphan
@@ -47,6 +48,7 @@ from cfs.core.api.session import RenewReply as RenewReply
 from cfs.core.api.xattr import GetXattr as GetXattr
 from cfs.core.api.xattr import ListXattr as ListXattr
 from cfs.core.api.xattr import XattrReply as XattrReply
+from cfs.core.levels import Since
 
 
 class Lease(enum.IntEnum):
@@ -140,6 +142,8 @@ class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
     """Who must be there; else ESTALE. 0: whoever is."""
     time_ns: int = 0
     caller: Caller | None = None
+    keeps_versions: Annotated[bool, Since(4)] = False
+    """The sender is an S3 gateway, which may change names of locked files; so too below."""
 
 
 class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
@@ -161,6 +165,7 @@ class Link(Op, frozen=True, kw_only=True, tag="link"):
     name: bytes
     time_ns: int = 0
     caller: Caller | None = None
+    keeps_versions: Annotated[bool, Since(4)] = False
 
 
 class Rename(Op, frozen=True, kw_only=True, tag="rename"):
@@ -180,6 +185,7 @@ class Rename(Op, frozen=True, kw_only=True, tag="rename"):
     """Who must be at the new name, 0: nobody; else ESTALE. -1: whoever is."""
     time_ns: int = 0
     caller: Caller | None = None
+    keeps_versions: Annotated[bool, Since(4)] = False
 
 
 class SetAttr(Op, frozen=True, kw_only=True, tag="setattr"):
@@ -243,9 +249,30 @@ class Commit(Op, frozen=True, kw_only=True, tag="commit"):
     ctime_ns: int | None = None
 
 
+class Protect(Op, frozen=True, kw_only=True, tag="protect"):
+    """Change the protection of an inode; None leaves a part as it is. ctime moves.
+
+    The leader first recalls the WRITE lease, from the sender too. Only root may set `immutable`
+    and `append_only`; the owner may set the rest. Raises EPERM, ENOENT, EINVAL, ENOTDIR.
+    """
+
+    LEVEL: ClassVar[int] = PROTECTION_LEVEL
+
+    ino: int
+    immutable: bool | None = None
+    append_only: bool | None = None
+    sets_retention: bool = False
+    retention: Retention | None = None
+    """With `sets_retention`: the new period; None removes it."""
+    bypass_governance: bool = False
+    legal_hold: bool | None = None
+    anchor: bool = False
+    caller: Caller | None = None
+
+
 ClientOp: TypeAlias = (
     Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
-    | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge
+    | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
 )  # fmt: skip
 """Each has its row in `cfs.core.meta.operations`."""
 

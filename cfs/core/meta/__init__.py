@@ -29,6 +29,7 @@ renaming      rename within the shard
 entries       the names of directories
 links         counting links and entries
 access        who may do what
+protection    immutable, append-only and locked inodes
 acl           access control lists
 change        what an operation makes of attributes, here and at a client
 attributes    chmod, chown, truncate, utimes

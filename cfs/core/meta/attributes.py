@@ -11,7 +11,7 @@ from cfs.core.api.access_times import Accessed, is_due
 from cfs.core.api.attr import TIME_MAX
 from cfs.core.api.meta import Attr, SetAttr
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, files
+from cfs.core.meta import access, change, files, protection
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.namespace import check_owner
 from cfs.core.meta.records import Inode
@@ -23,6 +23,7 @@ def set_attributes(draft: Draft, _session: int, op: SetAttr) -> tuple[Attr, ...]
     now = draft.stamp(op.time_ns)
     inode = draft.inode(op.ino)
     check(inode, op)
+    protection.check_attributes(draft, inode, op)
     resized = op.size is not None and op.size != inode.size
     if op.size is not None and resized:
         inode = files.resize(draft, op.ino, inode, op.size)

@@ -43,11 +43,12 @@ others the `Result` (see `results`) named beside it, or `Failed` with an error a
 
 from __future__ import annotations
 
-from typing import ClassVar, TypeAlias
+from typing import Annotated, ClassVar, TypeAlias
 
 import msgspec
 
 # ruff: noqa: PLC0414 - these names are given on
+from cfs.core import levels
 from cfs.core.api.access_times import Accessed as Accessed
 from cfs.core.api.journal import JournalId
 from cfs.core.api.meta import Caller, Commit, OpResult
@@ -122,6 +123,8 @@ class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ad
     thrown_from: tuple[int, bytes] = (0, b"")
     """Directory and name that it loses, when it is being removed; see `trash`."""
     project: int = -1
+    keeps_versions: Annotated[bool, levels.Since(4)] = False
+    """As in the client's operation; see `protection`."""
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty"):
@@ -405,7 +408,7 @@ _decode_command: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Comm
 
 def encode_batch(batch: Batch) -> bytes:
     """Give the bytes of a Raft entry."""
-    return _encode(batch)
+    return levels.pack(batch)
 
 
 def decode_batch(entry: bytes) -> Batch:

@@ -22,6 +22,7 @@ from cfs.core.meta import (
     leases,
     links,
     pages,
+    protection,
     resealing,
     trimming,
 )
@@ -42,6 +43,7 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
     if min(op.start, op.to) < 0 or op.length <= 0:
         raise FsError(errno.EINVAL, "no range to copy")
+    protection.check_write(op.ino, target.protection, appends=op.to >= target.size)
     length = min(op.length, source.size - op.start)
     if length <= 0:
         return target.attr(op.ino), source.attr(op.source)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Attr, Commit, Extent, ExtentKind
 from cfs.core.errors import FsError
 from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
-from cfs.core.meta import collection, extents, keys, leases, pages, resealing, trimming
+from cfs.core.meta import collection, extents, keys, leases, pages, protection, resealing, trimming
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
 
@@ -31,18 +31,20 @@ _U32_MAX = (1 << 32) - 1
 
 
 def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
-    """Apply `Commit`. Raises ENOENT, EISDIR, EINVAL, EFBIG, ESTALE (no lease), Condemned."""
+    """Apply `Commit`. Raises ENOENT, EISDIR, EINVAL, EFBIG, EPERM, ESTALE, Condemned."""
     inode = regular(draft, op.ino)
     if leases.holder(draft, op.ino) != session:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
     end = _check(op.extents)
+    protection.check_write(op.ino, inode.protection, appends=True)
     size = max(inode.size, end, op.size or 0)
     if size > SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {SIZE_MAX}")
     resealing.check_keys(draft, op.extents)
     collection.check_usable(draft, op.extents)
     inode = trimming.make_room(draft, op.ino, inode, size)
-    tiles = [_settle(draft, op.ino, extent) for extent in op.extents]
+    new = op.extents if inode.protection is None else _appended(op.extents, inode.size)
+    tiles = [_settle(draft, op.ino, extent) for extent in new]
     return (lay(draft, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
 
 
@@ -152,6 +154,19 @@ def _check(new: tuple[Extent, ...]) -> int:
         ):
             raise FsError(errno.EINVAL, f"extent at {extent.offset} lies outside its segment")
     return reached
+
+
+def _appended(new: tuple[Extent, ...], size: int) -> tuple[Extent, ...]:
+    """Return the part of a commit that lies beyond the end of an append-only file.
+
+    A client that does not know the outcome of a commit sends those bytes again, together with later
+    ones. Refusing that would lose the later bytes, so the existing bytes are left as they are.
+    """
+    return tuple(
+        replace(extents.cut(e, max(e.offset, size), e.offset + e.length), inline=e.inline)
+        for e in new
+        if e.offset + e.length > size
+    )
 
 
 def _settle(draft: Draft, ino: int, extent: Extent) -> Extent:

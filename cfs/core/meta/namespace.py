@@ -14,7 +14,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.meta import Attr, Create, Lease, Link, MakeOrphan, ReserveInos, Rmdir, Unlink
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, leases, links, locks, quota, trash
+from cfs.core.meta import access, change, leases, links, locks, protection, quota, trash
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.entries import check_name, find, remove_entry, require, set_entry
 from cfs.core.meta.records import Inode
@@ -46,6 +46,7 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
     if (there := find(draft, op.parent, op.name)) is not None:
         raise exists(draft, op.parent, op.name, there.ino, there.kind)
     kind = check_new(op)
+    protection.check_entries(op.parent, parent, removes=False)
     access.may_make(parent, op)
     is_directory = kind == stat.S_IFDIR
     if is_directory:
@@ -73,6 +74,7 @@ def make_orphan(draft: Draft, session: int, op: MakeOrphan) -> tuple[Attr, ...]:
     check_owner(op.uid, op.gid)
     if not stat.S_ISREG(op.mode) or op.mode >> 16:
         raise FsError(errno.EINVAL, f"mode {op.mode:o} is not a file's")
+    protection.check_entries(op.parent, parent, removes=False)
     access.may_make(parent, op)
     ino = draft.new_ino()
     inode = new_inode(draft, **change.inherit(parent, op))
@@ -96,6 +98,8 @@ def unlink(draft: Draft, _session: int, op: Unlink) -> tuple[Attr, ...]:
     check_same(slot.ino, op.ino, op.name)
     access.may_remove(parent, links.local(draft, slot.ino), op.caller)
     locks.check_ino_free(draft, slot.ino)
+    protection.check_entries(op.parent, parent, removes=True)
+    protection.check_names(draft, slot.ino, -1, keeps_versions=op.keeps_versions)
     remove_entry(draft, op.parent, op.name)
     attr = links.change_links(draft, slot.ino, -1, now=now)
     trash.throw(draft, slot.ino, op.parent, op.name)
@@ -118,6 +122,8 @@ def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
     check_same(slot.ino, op.ino, op.name)
     removed = links.local(draft, slot.ino)
     access.may_remove(parent, removed, op.caller)
+    protection.check_entries(op.parent, parent, removes=True)
+    protection.check_names(draft, slot.ino, -1)
     check_empty(removed, slot.ino)
     locks.check_removable(draft, slot.ino)
     remove_entry(draft, op.parent, op.name)
@@ -139,6 +145,8 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     if (there := find(draft, op.parent, op.name)) is not None:
         raise exists(draft, op.parent, op.name, there.ino, there.kind)
     access.may_add(parent, op.caller)
+    protection.check_entries(op.parent, parent, removes=False)
+    protection.check_names(draft, op.ino, 1, keeps_versions=op.keeps_versions)
     links.check_links(inode, op.ino)
     locks.check_ino_free(draft, op.ino)
     if inode.project != parent.project:

@@ -30,6 +30,7 @@ from cfs.core.api.meta import (
     Lock,
     MakeOrphan,
     OpResult,
+    Protect,
     Release,
     RemoveXattr,
     Rename,
@@ -51,6 +52,7 @@ from cfs.core.meta import (
     leases,
     limiting,
     namespace,
+    protection,
     renaming,
     xattrs,
 )
@@ -169,6 +171,7 @@ OPERATIONS: dict[type[Any], Operation] = {
     SetAttr: _on_inode(attributes.set_attributes, changes=_ino, room=estimates.of_attributes),
     SetXattr: _on_inode(xattrs.set_xattr, changes=_ino, weight=lambda op: WEIGHT + len(op.value)),
     RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
+    Protect: _on_inode(protection.protect, changes=_ino),
     Commit: _on_inode(
         files.commit, changes=_ino, room=estimates.of_commit,
         weight=lambda op: sum(WEIGHT + len(extent.inline) for extent in op.extents),

@@ -18,6 +18,7 @@ import msgspec
 
 from cfs.core import levels
 from cfs.core.api.meta import Attr
+from cfs.core.api.protection import Protection
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE, Format
 
@@ -65,6 +66,8 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Stamp of its record in the trash; 0: it is not there."""
     charged: int = 0
     """A file: the size it was promised room for; see `quota`."""
+    protection: Annotated[Protection | None, levels.Since(4)] = None
+    """See `protection`."""
 
     def attr(self, ino: int) -> Attr:
         """Show the inode as `stat` does."""
@@ -90,6 +93,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             default_acl=self.default_acl,
             project=self.project,
             charged=self.charged,
+            protection=self.protection,
         )
 
 

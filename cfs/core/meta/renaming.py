@@ -14,7 +14,7 @@ import stat
 from cfs.core.api.meta import Attr, Rename
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import access, links, locks, quota
+from cfs.core.meta import access, links, locks, protection, quota
 from cfs.core.meta.draft import Draft, cross_shard
 from cfs.core.meta.entries import NAME_BYTES_MAX, RESERVED, find, remove_entry, require, set_entry
 from cfs.core.meta.namespace import check_empty, check_same, exists
@@ -153,6 +153,12 @@ def _check_allowed(draft: Draft, op: Rename, source: Slot, there: Slot | None) -
             draft.inode(source.ino), None if there is None else links.local(draft, there.ino),
             crosses=op.parent != op.new_parent, exchange=bool(op.flags & EXCHANGE),
         )  # fmt: skip
+    protection.check_entries(op.parent, draft.inode(op.parent), removes=True)
+    protection.check_entries(op.new_parent, draft.inode(op.new_parent), removes=there is not None)
+    protection.check_names(draft, source.ino, 0, keeps_versions=op.keeps_versions)
+    if there is not None and draft.is_local(there.ino):  # else a transaction follows, and checks
+        difference = 0 if op.flags & EXCHANGE else -1
+        protection.check_names(draft, there.ino, difference, keeps_versions=op.keeps_versions)
 
 
 def _check_tree(draft: Draft, moved: int, old_parent: int, new_parent: int) -> None:

@@ -19,7 +19,7 @@ import stat
 from typing import assert_never
 
 from cfs.core.errors import FsError, Unavailable
-from cfs.core.meta import change, keys, limiting, links, locks, namespace, trash
+from cfs.core.meta import change, keys, limiting, links, locks, namespace, protection, trash
 from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, RenameLock, Stay, Step
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.entries import check_name, find, remove_entry, require, set_entry
@@ -39,7 +39,9 @@ def check(draft: Draft, step: Step) -> None:
         case Adjust():
             _check_adjust(draft, step)
         case Empty():
-            namespace.check_empty(links.directory(draft, step.ino), step.ino)
+            removed = links.directory(draft, step.ino)
+            protection.check_names(draft, step.ino, -1)
+            namespace.check_empty(removed, step.ino)
             locks.check_removable(draft, step.ino)
         case Stay():
             _check_stay(draft, step)
@@ -138,6 +140,7 @@ def _check_attach(draft: Draft, step: Attach) -> None:
         raise namespace.exists(draft, step.parent, step.name, there.ino, there.kind)
     if (0 if there is None else there.ino) != step.replaces:
         raise _changed(f"{step.name!r} in directory {step.parent}")
+    protection.check_entries(step.parent, parent, removes=there is not None)
     if there is not None and not step.exchange:
         check_kinds(step.kind, there.kind, step.name)
     if step.heritage and step.heritage != change.heritage(parent):
@@ -152,6 +155,7 @@ def _check_detach(draft: Draft, step: Detach) -> None:
     locks.check_name_free(draft, step.parent, step.name)
     if require(draft, step.parent, step.name).ino != step.ino:
         raise _changed(f"{step.name!r} in directory {step.parent}")
+    protection.check_entries(step.parent, draft.inode(step.parent), removes=True)
 
 
 def _check_make(step: MakeInode) -> None:
@@ -177,6 +181,7 @@ def _check_adjust(draft: Draft, step: Adjust) -> None:
         raise FsError(errno.EINVAL, f"links change by one, not {step.nlink_delta}")
     if step.nlink_delta and is_directory:
         raise FsError(errno.EPERM, f"inode {step.ino} is a directory: it has one name")
+    protection.check_names(draft, step.ino, step.nlink_delta, keeps_versions=step.keeps_versions)
     if step.nlink_delta > 0:
         links.check_links(inode, step.ino)
     if step.parent is None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.meta import Attr, RemoveXattr, SetXattr
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, keys
+from cfs.core.meta import access, change, keys, protection
 from cfs.core.meta import acl as lists
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.links import BARE
@@ -40,6 +40,7 @@ def check_space(name: bytes) -> None:
 def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
     """Apply `SetXattr`. Raises ERANGE (name), E2BIG (value), EEXIST, ENODATA, EINVAL, ENOENT."""
     inode = draft.inode(op.ino)
+    protection.check_xattr(inode, op)
     check(inode, op)
     if op.name in lists.NAMES:
         return (_set_list(draft, inode, op),)
@@ -57,6 +58,7 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
 def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ...]:
     """Apply `RemoveXattr`. Raises ENODATA, ENOENT."""
     inode = draft.inode(op.ino)
+    protection.check_xattr(inode, op)
     check(inode, op)
     if op.name in lists.NAMES:
         if not (inode.acl if op.name == lists.ACCESS else inode.default_acl):

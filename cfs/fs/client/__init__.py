@@ -8,6 +8,7 @@ contents    opening, writing, closing files
 reader      reading them
 ranges      allocating, punching, seeking, copying
 locking     flock and byte-range locks
+retention   retention, legal holds and the attributes of chattr
 snapshots   names, attributes and listings of snapshots (`past`) and of the trash (`trash`)
 trees       jobs of the cluster on whole trees
 paths       path helpers for Python

@@ -28,6 +28,7 @@ from cfs.fs.client.inodes.xattr_names import access_list, access_list_kept, xatt
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST, refuse
+from cfs.fs.client.retention import Protections
 from cfs.fs.client.shards.lane import Follow
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
@@ -36,11 +37,15 @@ from cfs.fs.client.trash import TRASH
 class Attributes:
     """Attribute operations of `Files`."""
 
-    def __init__(self, client: Client, names: Names, locks: Locking, snapshots: Snapshots) -> None:
+    def __init__(
+        self, client: Client, names: Names, locks: Locking, snapshots: Snapshots,
+        retention: Protections,
+    ) -> None:  # fmt: skip
         self.client = client
         self._names = names
         self._locks = locks
         self._snapshots = snapshots
+        self._retention = retention
 
     async def setattr(
         self, ino: int, *, mode: int | None = None, uid: int | None = None,
@@ -147,6 +152,9 @@ class Attributes:
         attr = await self._names.getattr(op.ino)
         if not stat.S_ISREG(attr.mode):
             raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
+        if attr.protection is not None:
+            access.may_set(attr, op)
+            attr = await self._retention.clear_expired(attr)
         file = client.ownership.file(op.ino)
         file.opens += 1  # keeps this state the only one of the inode
         try:
@@ -176,6 +184,7 @@ class Attributes:
         `full`: what is dirty below it found no room before; without room it stays dirty.
         """
         client = self.client
+        file.check_write(appends=False)
         client.writeback.cut(file.truncate(size))
         file.cut_to = size
         try:

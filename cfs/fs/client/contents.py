@@ -17,7 +17,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta import access
+from cfs.core.meta import access, protection
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
@@ -29,10 +29,13 @@ from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST, refuse
 from cfs.fs.client.past import PastFile
 from cfs.fs.client.reader import Reader
+from cfs.fs.client.retention import Protections
 
 WAY_PAUSE_S = 0.02
 WAY_PAUSE_S_MAX = 0.3
 """Before a lease is taken again that went before the write had its room: longer each time."""
+EARLIER_PAGES_S = 5.0
+"""How long pages of an append-only file wait for earlier ones that they have overtaken."""
 _APPEND = os.O_APPEND
 SYNCED = os.O_SYNC | os.O_DSYNC
 
@@ -42,7 +45,7 @@ class Contents:
 
     def __init__(
         self, client: Client, names: Names, attributes: Attributes, handles: Handles,
-        locks: Locking, reader: Reader,
+        locks: Locking, reader: Reader, retention: Protections,
     ) -> None:  # fmt: skip
         self.client = client
         self.handles = handles
@@ -50,6 +53,7 @@ class Contents:
         self._attributes = attributes
         self._locks = locks
         self._reader = reader
+        self._retention = retention
 
     # --- opening, closing
 
@@ -58,7 +62,8 @@ class Contents:
     ) -> int:
         """Open a file; give a handle. Honours O_TRUNC, O_APPEND, O_SYNC.
 
-        With `drop_ids` O_TRUNC takes set-id bits away. Raises ENOENT, EISDIR, EACCES, EROFS.
+        With `drop_ids` O_TRUNC takes set-id bits away. Raises ENOENT, EISDIR, EACCES, EPERM,
+        EROFS.
         """
         if ino >= PAST:
             return await self._open_past(ino, flags, caller)
@@ -79,6 +84,8 @@ class Contents:
             if not attr.nlink and not file.pinned:
                 await client.pin(ino, client.deadline())  # no recall will say that it goes
             _check_open(attr, flags, caller)
+            if attr.protection is not None and access.wanted(flags) & access.WRITE:
+                protection.check_open(await self._retention.clear_expired(attr), flags)
             if flags & os.O_TRUNC and stat.S_ISREG(attr.mode):
                 await self._attributes.setattr(ino, size=0, drop_ids=drop_ids)
         except BaseException:
@@ -94,6 +101,8 @@ class Contents:
             return None
         _check_open(attr, flags, caller)
         if flags & os.O_TRUNC and stat.S_ISREG(attr.mode):
+            return None
+        if attr.protection is not None and access.wanted(flags) & access.WRITE:
             return None
         file = client.ownership.file(ino)
         if not attr.nlink and not file.pinned:
@@ -277,15 +286,38 @@ class Contents:
         Placed are those of a page that a program changed through a map: the kernel writes them
         back through any open file.
 
-        Raises ENOSPC, EDQUOT, EFBIG, EIO.
+        Raises ENOSPC, EDQUOT, EFBIG, EPERM, EIO.
         """
         handle = self.handles.handle(fh)
         at = None if handle.flags & _APPEND and not placed else offset
-        while (count := self._buffer(handle, at, data)) is None:
+        while (count := self._buffer(handle, at, data, placed=placed)) is None:
             await self.make_way(handle.file, at, len(data))
+            if placed and handle.file.protection is not None:
+                return await self._append_pages(fh, offset, data)
         if count and handle.flags & SYNCED:
             await self.fsync(fh)
         return count
+
+    async def _append_pages(self, fh: int, offset: int, data: bytes | Kept) -> int:
+        """Write a kernel's pages back to a protected file. Raises EPERM unless they only append.
+
+        The first page repeats the bytes that the file ends with.
+        """
+        handle = self.handles.handle(fh)
+        file = handle.file
+        file.check_write(appends=True)
+        pages = bytes(data.view if isinstance(data, Kept) else data)
+        with trio.move_on_after(EARLIER_PAGES_S):
+            while file.size < offset:  # noqa: ASYNC110 - rare, and nothing signals a new size
+                await trio.sleep(WAY_PAUSE_S)
+        existing = await self._reader.read_to_end(fh, offset, len(pages))
+        file.check_write(appends=pages.startswith(existing))
+        at, new = offset + len(existing), pages[len(existing) :]
+        while self._buffer(handle, at, new) is None:
+            await self.make_way(file, at, len(new))
+        if handle.flags & SYNCED:
+            await self.fsync(fh)
+        return len(pages)
 
     def try_write(
         self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
@@ -299,11 +331,12 @@ class Contents:
         if handle.flags & SYNCED:
             return None
         at = None if handle.flags & _APPEND and not placed else offset
-        return self._buffer(handle, at, data, landing)
+        return self._buffer(handle, at, data, landing, placed=placed)
 
     def _buffer(
-        self, handle: Handle, at: int | None, data: Any, landing: Landing | None = None
-    ) -> int | None:
+        self, handle: Handle, at: int | None, data: Any, landing: Landing | None = None, *,
+        placed: bool = False,
+    ) -> int | None:  # fmt: skip
         """Buffer bytes if they may be written now; `at` None: at the end."""
         file = handle.file
         count = len(data)
@@ -317,6 +350,10 @@ class Contents:
             return None
         # nothing waits from here on: the lease that was checked is the one written under
         offset = file.size if at is None else at
+        if file.protection is not None:
+            if placed:
+                return None
+            file.check_write(appends=offset >= file.size)
         if offset + count > SIZE_MAX:
             count = room_at(offset)
             data = data.first(count) if isinstance(data, Kept) else data[:count]

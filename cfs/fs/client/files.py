@@ -28,6 +28,7 @@ from cfs.fs.client.paths import Paths
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.ranges import Ranges
 from cfs.fs.client.reader import Reader
+from cfs.fs.client.retention import Protections
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
 from cfs.net.ports import EagerCalls, WallClock
@@ -97,7 +98,9 @@ class Files:
         self.setlk, self.try_setlk, self.getlk = locks.setlk, locks.try_setlk, locks.getlk
         self.holds_locks = locks.holds_locks
 
-        attributes = self.attributes = Attributes(client, names, locks, self._snapshots)
+        retention = self.retention = Protections(client, names)
+
+        attributes = self.attributes = Attributes(client, names, locks, self._snapshots, retention)
         self.setattr, self.try_setattr = attributes.setattr, attributes.try_setattr
         self.statfs = attributes.statfs
         self.getxattr, self.try_getxattr = attributes.getxattr, attributes.try_getxattr
@@ -109,7 +112,7 @@ class Files:
         self.read, self.try_read = reader.read, reader.try_read
         self.read_to_end = reader.read_to_end
 
-        contents = Contents(client, names, attributes, handles, locks, reader)
+        contents = Contents(client, names, attributes, handles, locks, reader, retention)
         self._contents = contents
         self.open, self.try_open = contents.open, contents.try_open
         self.create_file, self.try_create_file = contents.create_file, contents.try_create_file

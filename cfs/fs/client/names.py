@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
+from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
@@ -45,6 +46,11 @@ class Names:
     def __init__(self, client: Client, snapshots: Snapshots) -> None:
         self.client = client
         self._snapshots = snapshots
+        self.keeps_versions = False
+        """See `Protections.keeps_versions`."""
+
+    def _keeps_versions(self) -> bool:
+        return self.keeps_versions and self.client.router.level() >= PROTECTION_LEVEL
 
     # --- finding
 
@@ -351,7 +357,9 @@ class Names:
         """Give a non-directory another name."""
         refuse(ino, parent)
         client = self.client
-        op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
+        op = meta.Link(
+            ino=ino, parent=parent, name=name, caller=caller, keeps_versions=self._keeps_versions()
+        )
         linked = await client.local.link(op, client.deadline())
         if linked is not None:
             return self.view(linked)
@@ -390,7 +398,9 @@ class Names:
             await self._snapshots.trash.purge(name)
             return
         refuse(parent)
-        op = meta.Unlink(parent=parent, name=name, ino=ino, caller=caller)
+        op = meta.Unlink(
+            parent=parent, name=name, ino=ino, caller=caller, keeps_versions=self._keeps_versions()
+        )
         if await self.client.local.unlink(op, self.client.deadline()):
             return
         await self._pin_if_open(parent, name)
@@ -450,7 +460,7 @@ class Names:
         client = self.client
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
-            replaces=replaces, caller=caller,
+            replaces=replaces, caller=caller, keeps_versions=self._keeps_versions(),
         )  # fmt: skip
         if await client.local.rename(op, client.deadline()):
             return

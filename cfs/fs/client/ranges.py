@@ -23,7 +23,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, CopyRange, Extent, ExtentKind
 from cfs.core.errors import CfsError, Condemned, FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta import extents
+from cfs.core.meta import extents, protection
 from cfs.core.meta.extents import end_of, overlay
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.buffers.dirty import HOLE_BYTES_MAX
@@ -80,7 +80,9 @@ class Ranges:
         _check_modes(handle, mode, offset, length)
         stop = offset + length
         if mode in {0, KEEP_SIZE}:
-            await self._check_space(stop - max(offset, (await self._names.getattr(file.ino)).size))
+            attr = await self._names.getattr(file.ino)
+            protection.check_write(file.ino, attr.protection, appends=True)
+            await self._check_space(stop - max(offset, attr.size))
         if mode == KEEP_SIZE:
             return
         handle.report()
@@ -120,6 +122,7 @@ class Ranges:
         await self._reader.tiles(file, offset, stop)  # known, they tell what a hole frees
         if file.stream is not None or not self._contents.may_write(file, offset, stop - offset):
             return False
+        file.check_write(appends=not mode)
         if mode & KEEP_SIZE:
             stop = min(stop, file.size)
         if not mode:
@@ -350,6 +353,8 @@ class Ranges:
                 op = operation()
                 if op is None:
                     return ()
+                starts = [op.to] if isinstance(op, CopyRange) else [e.offset for e in op.extents]
+                file.check_write(appends=all(start >= file.size for start in starts))
                 file.mtime_ns = op.mtime_ns or file.mtime_ns
                 try:
                     return await self._apply(file, op, deadline)

@@ -22,8 +22,9 @@ from typing import Protocol
 import msgspec
 
 from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
+from cfs.core.api.protection import Protection
 from cfs.core.errors import CfsError
-from cfs.core.meta import extents
+from cfs.core.meta import extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
 from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.buffers.turn import Turn
@@ -74,6 +75,7 @@ class File:
         "next_offset",
         "opens",
         "pinned",
+        "protection",
         "size",
         "stream",
         "synced_epoch",
@@ -106,6 +108,8 @@ class File:
         """Of what is committed, known under the WRITE lease; set wherever `base_version` is."""
         self.charged = 0
         """The size up to which the shard has promised room under the WRITE lease: see `quotas`."""
+        self.protection: Protection | None = None
+        """As granted with the WRITE lease; it cannot change while that lease is held."""
         self.version = 0
         """Of the newest attributes that an own commit or size change was answered with."""
         self.changes = 0
@@ -180,7 +184,10 @@ class File:
         times, self.unanswered_times = self.unanswered_times, None
         replayed = times == (attr.mtime_ns, attr.ctime_ns)
         own = self.base_version <= attr.data_version <= self.base_version + replayed
-        lost = self.unclean and not own
+        appends = self.dirty.start >= self.base_size
+        allowed = protection.permits_write(attr.protection, appends=appends)
+        lost = self.unclean and not (own and allowed)
+        self.protection = attr.protection
         if not self.unclean or lost:
             self.size = attr.size
             self.mtime_ns = attr.mtime_ns
@@ -188,6 +195,10 @@ class File:
         self.charged = attr.charged
         self.version = max(self.version, attr.version)
         return not lost
+
+    def check_write(self, *, appends: bool) -> None:
+        """Raise EPERM where the file's protection forbids a write; call under the WRITE lease."""
+        protection.check_write(self.ino, self.protection, appends=appends)
 
     def fail(self, error: CfsError) -> None:
         """Remember an error that lost bytes; every open file reports it once."""

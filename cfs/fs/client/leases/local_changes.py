@@ -6,6 +6,7 @@ check and the end of the change. An operation that this client may not carry out
 None: it goes the synchronous way. `try_` methods answer None too where something has to be waited
 for first; the others wait for it and try again. Everything an operation touches must be held for
 writing, so what is done here nobody else can see differently before it has been recalled.
+Operations on protected inodes (`core.meta.protection`) are always left to the shard.
 
 A file's dirty bytes are put in line before an operation that must not survive without them when
 they are few; otherwise they are flushed first.
@@ -327,7 +328,7 @@ class LocalChanges:
         """See `setattr`."""
         inode = self._delegations.mine(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
-        if inode is None or lane is None or not self._queue.admits(lane, (op.ino,)):
+        if inode is None or lane is None or self._held(op.ino, lane) is None:
             return None
         attr = known(inode)
         file = inode.file
@@ -374,7 +375,7 @@ class LocalChanges:
         names = inode.xattr_names
         if names is None or op.name in acl.NAMES or op.name == SPREAD_XATTR or _may_go(inode):
             return False
-        if len(names) >= XATTRS_MAX or not names <= inode.xattrs.keys():
+        if len(names) >= XATTRS_MAX or not names <= inode.xattrs.keys() or _is_flagged(inode):
             return False
         value = op.value if isinstance(op, meta.SetXattr) else b""
         if len(value) > XATTR_CACHED_MAX:
@@ -425,6 +426,8 @@ class LocalChanges:
             inode = delegations.here(ino)
             if inode is None or shard not in {-1, inode.shard} or not inode.decides(name):
                 return None
+            if _is_flagged(inode):
+                return None
             shard = inode.shard
         lane = self._session.trusted_lane(shard)
         parents = tuple(ino for ino, _ in places)
@@ -450,6 +453,8 @@ class LocalChanges:
         """Give an inode of the lane's shard that may be changed here."""
         inode = self._delegations.mine(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
+            return None
+        if known(inode).protection is not None:
             return None
         return inode if self._queue.admits(lane, (ino,)) else None
 
@@ -516,6 +521,12 @@ def known(inode: Inode) -> Attr:
     """Give the attributes of an inode that has them."""
     assert inode.attr is not None
     return inode.attr
+
+
+def _is_flagged(inode: Inode) -> bool:
+    """Tell whether an inode is immutable or append-only."""
+    protection = known(inode).protection
+    return protection is not None and protection.flagged
 
 
 def _may_go(inode: Inode) -> bool:

@@ -11,6 +11,7 @@ directories  handlers of listings
 contents     handlers of open files
 spans        handlers of locks, holes, seeks and copies, as far as `Files` has them
 controls     CFS's own calls: ioctl
+file_flags   the ioctls of lsattr and chattr
 operations   the table of handlers
 measured     a table that counts, for a mount that is watched
 narrowed     tables for mounts of a sub-directory, and without changes

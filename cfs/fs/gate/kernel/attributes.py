@@ -120,6 +120,11 @@ class Attributes(Handlers):
 
     async def _setattr(self, ino: int, fields: tuple[int, ...], caller: Caller | None) -> bytes:
         valid, _, fh, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
+        if self.inodes.writes_back and valid & _SETTABLE == _MTIME:
+            # the kernel stores the time of earlier writes; a refusal would fail close and fsync
+            attr = await self.files.getattr(ino)
+            if attr.protection is not None and stat.S_ISREG(attr.mode):
+                return self.attributes(attr)
         owner = bool(valid & _OWNER or not valid & _SETTABLE)
         kill = valid & _SIZE and (valid & _KILL or self.replies.callers.squash)
         if valid & _FH and valid & _SIZE and self.files.handle(fh).writes:
@@ -162,10 +167,7 @@ class Attributes(Handlers):
         attr = await self.files.getattr(ino)
         await self._strip_capability(attr)
         if ids and attr.mode & _SET_IDS and not stat.S_ISDIR(attr.mode):
-            if access.keeps_group_id(attr, caller):
-                await self.files.setattr(ino, drop_ids=True)
-            else:
-                await self.files.setattr(ino, mode=stat.S_IMODE(attr.mode) & ~_SET_IDS)
+            await self.files.setattr(ino, drop_ids=True, caller=caller)
 
     async def _strip_capability(self, attr: Attr) -> None:
         ino, name = attr.ino, access.CAPABILITY

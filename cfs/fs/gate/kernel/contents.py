@@ -53,6 +53,8 @@ class Contents(Handlers):
 
     def _opened(self, fh: int, ino: int, flags: int) -> bytes:
         said = 0
+        flags &= self.open_flags
+        self.files.handle(fh).flags &= self.open_flags
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             said = _DIRECT
         if self.inodes.may_keep(ino, self.files.lease_epoch(ino)):
@@ -62,7 +64,7 @@ class Contents(Handlers):
     def open(self, request: Request) -> Answer:
         """OPEN, with O_TRUNC done."""
         ino = request.node
-        flags, how = request.fields[0] & self.open_flags, request.fields[1]
+        flags, how = request.fields  # an append-only file opens only with O_APPEND
         caller = self.caller(request)
         filled = self.around.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)

@@ -4,20 +4,27 @@
                                  syncfs
     ORDER  _IOWR(0xCF, 2, 8192)  an order of a `cfs` command (`cfs.fs.gate.orders`), on a directory
 
-ORDER's buffer holds, in and out, a length (u32) and so many bytes. Others are answered ENOTTY.
+ORDER's buffer holds, in and out, a length (u32) and so many bytes. The calls of lsattr and chattr
+are in `file_flags`. Others are answered ENOTTY.
 """
 
 from __future__ import annotations
 
 import errno
+import stat
 from struct import Struct
 
+import structlog
+
 from cfs.core.api.meta import Caller
-from cfs.core.errors import FsError, Malformed
+from cfs.core.errors import FsError, Malformed, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.gate.kernel import file_flags
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.replies import Answer, Handlers
 from cfs.fs.gate.orders import ORDER_BYTES_MAX, carry_out
+
+_LOG = structlog.get_logger()
 
 SYNC = 0xCF01
 _LENGTH = Struct("=I")
@@ -50,7 +57,33 @@ class Controls(Handlers):
             return self._sync()
         if command == ORDER and len(request.data) == BUFFER_BYTES:
             return self._order(request.node, self.caller(request), bytes(request.data))
+        if command in file_flags.GETTERS:
+            return self._get_flags(request.node, file_flags.GETTERS[command])
+        if command in file_flags.SETTERS:
+            flags = file_flags.decode(file_flags.SETTERS[command], request.data)
+            return self._set_flags(request.node, flags, self.caller(request))
         raise FsError(errno.ENOTTY)
+
+    async def _get_flags(self, ino: int, layout: file_flags.Layout) -> bytes:
+        protection = await self.files.retention.get(ino)
+        return _OUT.pack(0, 0, 0, 0) + file_flags.encode(layout, protection)
+
+    async def _set_flags(self, ino: int, flags: tuple[bool, bool], caller: Caller | None) -> bytes:
+        before = await self.files.retention.get(ino)
+        if flags != (before.immutable, before.append_only):
+            if stat.S_ISREG((await self.files.getattr(ino)).mode):
+                await self.invalidator.invalidate(ino)  # the kernel writes its dirty pages back
+                await self.invalidator.settled(ino)
+            try:
+                await self.files.retention.set_flags(
+                    ino, immutable=flags[0], append_only=flags[1], caller=caller
+                )
+            except Refused as error:
+                if error.detail.get("reason") != "level":
+                    raise
+                _LOG.warning("chattr_refused", error=str(error))
+                raise FsError(errno.EOPNOTSUPP, str(error)) from error
+        return _OUT.pack(0, 0, 0, 0)
 
     async def _sync(self) -> bytes:
         await self.files.sync()

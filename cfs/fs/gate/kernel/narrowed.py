@@ -17,6 +17,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta.entries import DOTS
 from cfs.fs.gate.callers import ROOT_NODE
 from cfs.fs.gate.kernel.controls import ORDER
+from cfs.fs.gate.kernel.file_flags import SETTERS
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.opcodes import Opcode
 from cfs.fs.gate.kernel.replies import Answer, Handler
@@ -51,7 +52,7 @@ def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
     controls = table[Opcode.IOCTL]
 
     def control(request: Request) -> Answer:
-        if request.fields[2] == ORDER:
+        if request.fields[2] == ORDER or request.fields[2] in SETTERS:
             raise FsError(errno.EROFS)
         return controls(request)
 

@@ -29,7 +29,7 @@ from cfs.fs.meta.shard.led import LedShard
 from cfs.fs.meta.shard.readers import check_follower
 from cfs.fs.meta.shard.reaper import reclaims
 from cfs.fs.meta.transactions.coordinator import Transactions
-from cfs.fs.meta.transactions.participant import in_doubt
+from cfs.fs.meta.transactions.participant import NOBODY, in_doubt
 from cfs.fs.meta.transactions.plan import EXCHANGE
 
 ATTEMPTS_MAX = 64
@@ -174,12 +174,16 @@ class Mutations:
         await led.recalls.settled(own, acquired)
         await led.locks.make_way(own, ops)
         keys = {ino_key(i): i in acquired for i in inos if read.write_lease(state, i) != own}
+        protected = [op.ino for op in ops if isinstance(op, meta.Protect)]
+        keys |= {ino_key(i): True for i in protected}
         await led.latches.take(keys)
         try:
             led.table.mark_pending(own, inos)
             try:
                 if await led.recalls.clear(own, inos) and not request.chained:
                     self._check_unchanged(led, ops, inos)
+                if protected:  # the sender's own buffered writes are committed first, too
+                    await led.recalls.recall(protected, but=NOBODY, keep=Lease.READ)
                 if not led.group.is_leader:
                     raise NotLeader(f"shard {led.shard} moved", leader=led.group.leader)
                 lock = in_doubt(led, _ended(state, ops)) if led.open_parts else None

@@ -132,6 +132,10 @@ async def _trees(space: Namespace, op: meta.Rename, moved: int) -> tuple[int, in
     return new.project, there.project
 
 
+def _adjust(op: meta.Link | meta.Unlink | meta.Rename, **fields: Any) -> Adjust:
+    return Adjust(**fields, keeps_versions=op.keeps_versions)
+
+
 async def _found(space: Namespace, parent: int, name: bytes) -> Entry:
     entry = await space.lookup(parent, name)
     if entry is None:
@@ -147,7 +151,7 @@ async def _plan_unlink(space: Namespace, op: meta.Unlink) -> Plan:
     await _check_removal(space, op, entry.ino)
     made = Plan()
     lost = (op.parent, op.name)
-    made.add(entry.ino, Adjust(ino=entry.ino, nlink_delta=-1, thrown_from=lost))
+    made.add(entry.ino, _adjust(op, ino=entry.ino, nlink_delta=-1, thrown_from=lost))
     made.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
     return made
 
@@ -176,7 +180,7 @@ async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
         raise quota.crossing(op.ino)
     kind, tree = stat.S_IFMT(attr.mode), attr.project
     made = Plan()
-    made.add(op.ino, Adjust(ino=op.ino, nlink_delta=1, project=tree))
+    made.add(op.ino, _adjust(op, ino=op.ino, nlink_delta=1, project=tree))
     attach = Attach(parent=op.parent, name=op.name, ino=op.ino, kind=kind, project=tree)
     made.add(op.parent, attach)
     return made
@@ -202,7 +206,7 @@ async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
     await _check_move(space, op, source.ino, target.ino if target else 0)
     place, tree = await _trees(space, op, source.ino)
     parent = op.new_parent if moves_directory and op.parent != op.new_parent else None
-    made.add(source.ino, Adjust(ino=source.ino, parent=parent, project=tree))
+    made.add(source.ino, _adjust(op, ino=source.ino, parent=parent, project=tree))
     made.add(op.parent, Detach(parent=op.parent, name=op.name, ino=source.ino, project=place))
     attach = Attach(
         parent=op.new_parent,
@@ -217,7 +221,7 @@ async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
         gone = (
             Empty(ino=target.ino)
             if target.kind == stat.S_IFDIR
-            else Adjust(ino=target.ino, nlink_delta=-1)
+            else _adjust(op, ino=target.ino, nlink_delta=-1)
         )
         made.add(target.ino, gone)
     for ino, above in chain:
@@ -244,7 +248,7 @@ async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
             chain.update(await ancestry(space, place, entry.ino))
     for entry, place in ((one, op.new_parent), (other, op.parent)):
         parent = place if apart and entry.kind == stat.S_IFDIR else None
-        made.add(entry.ino, Adjust(ino=entry.ino, parent=parent, project=trees[entry.ino]))
+        made.add(entry.ino, _adjust(op, ino=entry.ino, parent=parent, project=trees[entry.ino]))
     for parent, name, comes, goes in (
         (op.parent, op.name, other, one),
         (op.new_parent, op.new_name, one, other),

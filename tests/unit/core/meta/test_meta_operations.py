@@ -28,6 +28,7 @@ SAMPLES = [
     meta.CopyRange(ino=5, to=0, source=6, start=0, length=9),
     meta.MakeOrphan(parent=2, mode=0o100600, uid=0, gid=0),
     Charge(ino=5, size=9),
+    meta.Protect(ino=5, immutable=True),
 ]
 
 

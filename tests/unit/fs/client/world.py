@@ -289,7 +289,12 @@ class World:
         self.shared = SharedGroup(1)
         self.groups = {n: Group(n, self.shared) for n in (1, 2)}
         self.services = {
-            n: MetaService(host=Host({1: g}), clock=self.clock, shard_count=lambda: 1)
+            n: MetaService(
+                host=Host({1: g}),
+                clock=self.clock,
+                shard_count=lambda: 1,
+                level=lambda: self.map.level,
+            )
             for n, g in self.groups.items()
         }
         nodes = tuple(

@@ -1,0 +1,55 @@
+"""The protection of an inode: file attributes (chattr), retention and legal hold.
+
+`cfs.core.meta.protection` has the rules that the shards enforce.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import ClassVar
+
+import msgspec
+
+PROTECTION_LEVEL = 4
+"""The feature level from which inodes can be protected."""
+
+
+class RetentionMode(enum.IntEnum):
+    """Whether a retention period can end early."""
+
+    GOVERNANCE = 1
+    """It can be shortened or removed with an explicit bypass."""
+    COMPLIANCE = 2
+    """It can only be extended."""
+
+
+class Retention(msgspec.Struct, frozen=True, array_like=True):
+    """A retention period."""
+
+    LEVEL: ClassVar[int] = PROTECTION_LEVEL
+
+    mode: RetentionMode
+    until_ns: int
+    """Its end in nanoseconds since the epoch, by the clock of the shard's leader."""
+
+
+class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The protection of one inode. An inode without any has None instead."""
+
+    LEVEL: ClassVar[int] = PROTECTION_LEVEL
+
+    immutable: bool = False
+    append_only: bool = False
+    retention: Retention | None = None
+    """Stays after the period has ended, until it is removed."""
+    legal_hold: bool = False
+    anchored: bool = False
+    """A directory on the path to locked files: it cannot be renamed."""
+
+    @property
+    def flagged(self) -> bool:
+        """Tell whether the inode is immutable or append-only."""
+        return self.immutable or self.append_only
+
+
+UNPROTECTED = Protection()
