@@ -9,7 +9,6 @@ the environment.
 
 from __future__ import annotations
 
-import codecs
 import dataclasses
 import difflib
 import json
@@ -32,6 +31,7 @@ from cfs.cli.quantity import (
     parse_rate,
     seconds_of,
 )
+from cfs.cli.saved_text import encoding_of
 from cfs.core.api.cluster import Role
 from cfs.fs.disk.whole import write_whole
 
@@ -215,12 +215,7 @@ def _decoded(path: Path, data: bytes) -> str:
     Of the latter only ASCII is sure, so other letters may stand in comments only. Raises
     ConfigurationError.
     """
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-    elif b"\0" in data[:2]:
-        encoding = "utf-16-be" if data[:1] == b"\0" else "utf-16-le"
-    else:
-        encoding = "utf-8-sig"
+    encoding = encoding_of(data)
     try:
         return _lines(data.decode(encoding))
     except UnicodeDecodeError as error:

@@ -24,6 +24,7 @@ from cfs.cli.configuration import (
 )
 from cfs.cli.quantity import host_of, name_of, port_of
 from cfs.cli.report import report
+from cfs.cli.saved_text import read_secret, without_typography
 from cfs.cli.screen import typed
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused
@@ -139,17 +140,17 @@ def read_token(text: str, file: Path | None) -> str:
             "name the token with --token-file (- for standard input) or --token"
         )
     if text and text != "-":
-        return text
+        return without_typography(text)
     if file is not None and file != Path("-"):
         return _decoded(file.read_bytes(), str(file))
     if sys.stdin.isatty():
         typer.echo("paste the token, then press Enter:", err=True)
-        return sys.stdin.readline()
+        return without_typography(sys.stdin.readline())
     return _decoded(sys.stdin.buffer.read(), "standard input")
 
 
-def _decoded(text: bytes, source: str) -> str:
-    try:
-        return text.decode("ascii")
-    except UnicodeDecodeError:
-        raise CfsError(f"{source} holds no token; make one with 'cfs node token'") from None
+def _decoded(data: bytes, source: str) -> str:
+    text = read_secret(data)
+    if not text.isascii():
+        raise CfsError(f"{source} holds no token; make one with 'cfs node token'")
+    return text

@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli.configuration import ConfigurationError, S3Section
+from cfs.cli.saved_text import read_secret
 from cfs.fs.objects.directory import Directory
 from cfs.fs.objects.port import Objects
 
@@ -75,9 +76,9 @@ def _credentials(file: Path) -> dict[str, str]:
         "aws_secret_access_key; name another with --s3-credentials"
     )
     try:
-        parser.read_string(file.read_text(encoding="utf-8"))
+        parser.read_string(read_secret(file.read_bytes()))
         found = dict(parser["default"])
-    except (OSError, KeyError, ParseError, UnicodeDecodeError):
+    except (OSError, KeyError, ParseError):
         raise ConfigurationError(wanted) from None  # its text may be in the error
     if not {"aws_access_key_id", "aws_secret_access_key"} <= set(found):
         raise ConfigurationError(wanted)

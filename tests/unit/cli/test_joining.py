@@ -87,6 +87,16 @@ def test_a_token_comes_from_one_place(tmp_path, monkeypatch):
         read_token("", file)
 
 
+@pytest.mark.parametrize(
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"]
+)
+def test_a_token_is_read_however_it_was_saved(tmp_path, encoding):
+    file = tmp_path / "token"
+    file.write_bytes("\u00a0cfs1.a\u00adbc\u00a0\r\n".encode(encoding))
+    assert read_token("", file).strip() == "cfs1.abc"
+    assert read_token("\ufeffcfs1.a\u200bbc", None) == "cfs1.abc"
+
+
 def test_a_token_is_pasted_into_a_terminal_as_one_line(monkeypatch):
     text = f"cfs2.{'A' * 4000}\n"
     keyboard, terminal = os.openpty()
