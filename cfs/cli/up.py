@@ -43,6 +43,8 @@ if TYPE_CHECKING:
     from cfs.cli.up_metrics import Addresses
 
 HOST = "127.0.0.1"
+PLANNED_FILE = "planned"
+"""Lists the nodes that were asked for: a later run makes those that are missing, and no others."""
 READY_S = 60.0
 SETTLE_S = 5.0
 """Nodes that were there before are given so long to be heard by a new leader."""
@@ -60,14 +62,19 @@ NewestLevel = Annotated[
 
 
 def up(
+    context: typer.Context,
     state: Annotated[
         Path, typer.Option("--state", "--dir", help="Where everything is kept.")
     ] = STATE,
     mountpoint: Annotated[
         Path, typer.Option("--mount", help="Where to mount.", parser=Path)
     ] = Path("mnt"),
-    metas: Annotated[int, typer.Option("--meta", help="Metadata nodes.")] = 3,
-    storages: Annotated[int, typer.Option("--storage", help="Storage nodes.")] = 3,
+    metas: Annotated[
+        int, typer.Option("--meta", help="Metadata nodes; the default is for a new cluster.")
+    ] = 3,
+    storages: Annotated[
+        int, typer.Option("--storage", help="Storage nodes; the default is for a new cluster.")
+    ] = 3,
     profile: Annotated[
         str, typer.Option(help="Erasure profile; usual: 2+1, with six storage nodes 4+2.")
     ] = "",
@@ -100,8 +107,9 @@ def up(
     elif follow is not None:
         _check_followed(state, follow)
     remember(state)
-    wanted = [("meta", f"meta{i + 1}") for i in range(metas)]
-    wanted += [("storage", f"storage{i + 1}") for i in range(storages)]
+    if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
+        metas, storages = _typed(context, "metas", metas), _typed(context, "storages", storages)
+    wanted = _plan(state, metas, storages)
     present = _present(state, wanted)
     addresses = _addresses(state) if metrics else Unwatched()
     since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
@@ -219,6 +227,25 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
             f"this cluster is mounted at {mounted[0]} already: leave --mount away or name that, "
             f"or first 'cfs umount {typed(mounted[0])}'"
         )
+
+
+def _typed(context: typer.Context, parameter: str, count: int) -> int:
+    """Return a count of nodes if the user gave it, and 0 for its default."""
+    source = context.get_parameter_source(parameter)
+    return 0 if source is None or source.name == "DEFAULT" else count
+
+
+def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
+    """Return role and name of the nodes to have, and note them. A count of 0 means as before."""
+    file = state / PLANNED_FILE
+    before = file.read_text().split() if file.exists() else []
+    wanted: list[tuple[str, str]] = []
+    for role, count in (("meta", metas), ("storage", storages)):
+        names = [f"{role}{i + 1}" for i in range(count)]
+        wanted += [(role, name) for name in names or before if name.startswith(role)]
+    if (names := [name for _, name in wanted]) != before:
+        file.write_text("".join(f"{name}\n" for name in names))
+    return wanted
 
 
 def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:

@@ -113,7 +113,7 @@ def test_what_the_old_software_backed_up_is_restored(fleet, was, backups, old, n
         shutil.rmtree(place)
     new.cfs(*words, backups / "with")
     cluster.cfs = new.cfs
-    cluster.up()
+    cluster.up("--meta", len(metas))
     for mount in list(fleet.mounts.values())[1:]:
         old.cfs("mount", "--dir", cluster.state / f"client-{mount.name}", mount)
     assert not differences(was, pictures(cluster, cluster.mount))

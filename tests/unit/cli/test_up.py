@@ -64,3 +64,11 @@ def test_a_cluster_that_could_not_work_is_refused_before_anything_is_made(words,
     done = CliRunner().invoke(app, ["--state", str(tmp_path / "s"), *words])
     assert says in str(done.exception)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_run_without_counts_wants_the_nodes_that_were_asked_for_before(tmp_path):
+    assert up._plan(tmp_path, 0, 0) == []
+    asked = up._plan(tmp_path, 1, 2)
+    assert asked == [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
+    assert up._plan(tmp_path, 0, 0) == asked
+    assert up._plan(tmp_path, 0, 3) == [*asked, ("storage", "storage3")]
