@@ -56,6 +56,11 @@ class CfsError(Exception):
         """Tell whether a call failed at a node that found this software too old."""
         return bool(self.detail.get("outdated"))
 
+    @property
+    def is_foreign_session(self) -> bool:
+        """Tell whether the cluster disowns the caller's session, as it does after a restore."""
+        return bool(self.detail.get("foreign_session"))
+
     def to_wire(self) -> list[Any]:
         """Give `[code, errno, message, detail]`."""
         return [self.code, self.errno, self.message, self.detail]

@@ -22,6 +22,8 @@ LOUD = frozenset({errno.EIO, errno.ETIMEDOUT})
 
 def errno_of(error: CfsError) -> int:
     """Give the errno of an error, by the table."""
+    if error.is_foreign_session:  # no permission is missing: the mount has to be replaced
+        return errno.ESTALE
     for kind, number in ERRNO:
         if isinstance(error, kind):
             return error.errno if number is None else number

@@ -18,6 +18,11 @@ from cfs.net.ports import EagerCalls, Told
 
 _LOG = structlog.get_logger()
 
+STALE_REMEDY = (
+    "the metadata was restored from a backup after this client started: unmount with "
+    "'cfs umount --force' and mount again, or restart the gateway"
+)
+
 
 class Router:
     """Calls the leader of a group."""
@@ -26,6 +31,7 @@ class Router:
         self._calls = calls
         self._view = view
         self._limits = limits
+        self._told_stale = False
         self._leaders = Leaders(
             self._call, self.voters, attempt_s=limits.attempt_s, refresh=self._refresh
         )
@@ -62,6 +68,11 @@ class Router:
             reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         except Revoked as error:  # nobody waits for that
             raise Refused(str(error), reason="revoked") from error
+        except Refused as error:
+            if error.is_foreign_session and not self._told_stale:
+                self._told_stale = True
+                _LOG.error("mount_stale", error=str(error), remedy=STALE_REMEDY)
+            raise
         return reply
 
     def voters(self, group: int) -> Sequence[int]:

@@ -64,7 +64,7 @@ class Session:
 
 def not_owned(session: int, peer: Peer) -> Refused:
     """Build the refusal of who speaks in another's name."""
-    return Refused(f"session {session} is not of {peer.role} {peer.name}")
+    return Refused(f"session {session} is not of {peer.role} {peer.name}", foreign_session=True)
 
 
 def grace_ends(now: float, others_over: float) -> float:
