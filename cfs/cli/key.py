@@ -24,6 +24,8 @@ from Crypto.Protocol.SecretSharing import Shamir
 
 from cfs.cli.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, take_up
 from cfs.cli.report import Events, Json, report
+from cfs.cli.saved_text import read_secret
+from cfs.cli.settling import wait_for_clients
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.fs.root.member.directory import NodeDirectory
@@ -68,7 +70,7 @@ def combine(
     """Give the master key back from enough shares."""
     if out.exists():
         raise Refused(f"{out} exists already: it is not replaced")
-    key = combine_key([path.read_text(encoding="ascii").strip() for path in shares])
+    key = combine_key([read_secret(path.read_bytes()) for path in shares])
     _write_private(out, key)
     said = f"the master key is in {out}: a metadata node keeps it as master.key"
     report("combined", said, as_json=as_json, file=out)
@@ -92,6 +94,7 @@ def rotate(
     """
     if not reseal:
         version = ask_admin(directory, admin.KeyRotate()).version
+        wait_for_clients()
         said = (
             f"new chunks are sealed with volume key {version}; old chunks keep the key they name, "
             "unless --reseal is given"
@@ -138,9 +141,9 @@ def combine_key(shares: list[str]) -> bytes:
     needed = 0
     for share in shares:
         words = share.split()
-        body, _, crc = share.rpartition(" ")
+        body, _, crc = " ".join(words).rpartition(" ")
         if len(words) != 6 or words[0] != _TAG or f"{crc32c(body.encode()):08x}" != crc:
-            raise Malformed(f"'{share[:30]}...' is no share, or was changed; copy it whole")
+            raise Malformed(f"'{body[:30]}...' is no share, or was changed; copy it whole")
         needed = int(words[1])
         names.add(words[3])
         parts[int(words[2])] = bytes.fromhex(words[4])

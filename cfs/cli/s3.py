@@ -17,6 +17,7 @@ from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.report import Json, report
 from cfs.cli.s3_identity import identity_of
 from cfs.cli.screen import Console, one_line
+from cfs.cli.settling import wait_for_gateways
 from cfs.cli.snapshot import WIDTH, ask_admin
 from cfs.core.api import admin
 from cfs.core.api.root import GetMap
@@ -103,7 +104,8 @@ def remove_key(
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Remove an access key; gateways refuse it within seconds."""
+    """Remove an access key; it returns when gateways refuse the key."""
     ask_admin(directory, admin.S3KeyRemove(access=access))
-    said = f"{one_line(access)} is removed; within seconds no gateway takes it any more"
+    wait_for_gateways()
+    said = f"{one_line(access)} is removed; no gateway takes it any more"
     report("removed", said, as_json=as_json, access=access)

@@ -18,6 +18,7 @@ from cfs.cli.mounted import place_of
 from cfs.cli.report import Json, report
 from cfs.cli.s3_identity import Identity, identity_of
 from cfs.cli.screen import Console, one_line
+from cfs.cli.settling import wait_for_gateways
 from cfs.cli.snapshot import WIDTH, ask_admin
 from cfs.core.api import admin
 from cfs.core.errors import FsError, Refused
@@ -80,6 +81,7 @@ def set_bucket(
         raise ConfigurationError("nothing to change: give --path, --public or --private")
     inside = None if path is None else place_of(path).inside
     ask_admin(directory, admin.S3BucketSet(name=name, path=inside, public=public))
+    wait_for_gateways()
     known = ask_admin(directory, admin.S3BucketList()).buckets
     shown = next(bucket for bucket in known if bucket.name == name)
     said = f"bucket {one_line(name)} is {_where(shown)}, for {_readers(shown)}"
@@ -105,6 +107,7 @@ def list_buckets(directory: Administrator = ADMIN, as_json: Json = False) -> Non
 def remove(name: Name, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Forget a bucket's settings; its directory and files stay."""
     ask_admin(directory, admin.S3BucketRemove(name=name))
+    wait_for_gateways()
     said = f"the settings of bucket {one_line(name)} are gone, its files are where they were"
     report("removed", said, as_json=as_json, name=name)
 

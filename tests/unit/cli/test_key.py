@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from cfs.cli.key import combine_key, split_key
+from cfs.cli.key import combine, combine_key, split_key
 from cfs.core.errors import CfsError
 
 KEY = bytes(range(32))
@@ -16,6 +16,14 @@ def test_any_three_of_five_give_the_key():
         assert combine_key(list(chosen)) == KEY
     assert combine_key(shares) == KEY
     assert KEY.hex()[:16] not in "".join(shares)
+
+
+def test_shares_are_read_however_they_were_saved(tmp_path):
+    files = [tmp_path / encoding for encoding in ("utf-8-sig", "utf-16", "cp1252")]
+    for file, share in zip(files, split_key(KEY, 3, 3), strict=True):
+        file.write_bytes((share.replace(" ", "\u00a0\r\n") + "\r\n").encode(file.name))
+    combine(files, tmp_path / "key")
+    assert (tmp_path / "key").read_bytes() == KEY
 
 
 @pytest.mark.parametrize("count", [1, 2])
