@@ -43,6 +43,10 @@ watching        an answer shown again and again
 meter           how far a command is that does its work itself
 quantity        sizes, rates, times, counts, hosts... as people write them
 configuration   cfs.toml, typed
+saved_text      encodings and stray characters of text files that people saved
+undelete        putting entries of the trash back (trash_entries: reading and purging them)
+settling        waits until clients and gateways have polled a changed setting
+recreated       directories created in the place of removed ones
 logs            where log lines go
 malloc          freed memory: what stays, what goes back to the system
 processes       starting and stopping

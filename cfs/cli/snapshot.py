@@ -23,6 +23,7 @@ from cfs.cli.ask import ask_root, label_of
 from cfs.cli.configuration import ConfigurationError, nearest
 from cfs.cli.jobs import Detach
 from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, place_of, related
+from cfs.cli.recreated import recreate_parents
 from cfs.cli.report import Events, Json, report
 from cfs.cli.screen import Console, one_line
 from cfs.cli.taking_over import Rate, take_over
@@ -168,7 +169,8 @@ def restore(
     DIR/.snapshots/NAME instead.
 
     The cluster does it, whatever becomes of this command. Whoever uses the tree meanwhile goes on:
-    each file changes at once, as a whole.
+    each file changes at once, as a whole, except that a file is overwritten in place if it has
+    several names or a quota leaves no room for a second copy.
     """
     place = place_of(path)
     source = in_snapshot(place, name)
@@ -177,6 +179,7 @@ def restore(
             raise NotFound(f"{path} is not a directory: --dry-run compares directories")
         _show(differences(place.path, source), as_json=as_json)
         return
+    recreate_parents(place, source)
     take_over(
         replace(place, path=source).seen, place, restore=True, remove=not keep_new, rate=rate,
         as_json=as_json, detach=detach,

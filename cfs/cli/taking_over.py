@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from cfs.cli.ask import label_of
 from cfs.cli.asked_mount import asked_mount
 from cfs.cli.jobs import follow_on
 from cfs.cli.mounted import Place
@@ -37,7 +38,7 @@ def take_over(
         directory, name = target.path, b""
     asked = Order(
         source=os.fsencode(source), name=name,
-        path=target.inside, restore=restore, remove=remove,
+        path=label_of(target.inside), restore=restore, remove=remove,
         rate=parse_rate(rate) if rate else None,
     )  # fmt: skip
     with asked_mount(directory) as mount:

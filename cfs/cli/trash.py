@@ -6,17 +6,13 @@ said to the cluster, as an administrator.
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import json
-import os
 import stat
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 from rich.box import SIMPLE_HEAD
@@ -24,33 +20,19 @@ from rich.table import Table
 
 from cfs.cli.figures import size
 from cfs.cli.location import Beside
-from cfs.cli.mounted import SNAPSHOTS, Place, mount_here, place_of
+from cfs.cli.mounted import mount_here, place_of
 from cfs.cli.quantity import seconds_of
 from cfs.cli.report import Json, report
 from cfs.cli.screen import Console, one_line
 from cfs.cli.snapshot import ADMIN, WIDTH, Directory, ask_admin
+from cfs.cli.trash_entries import Entry, all_entries, purge
+from cfs.cli.undelete import undelete_at
 from cfs.core.api.admin import TrashKeep
-from cfs.core.errors import NotFound, Refused
+from cfs.core.errors import Refused
 
 app = typer.Typer(help="What was removed lately: look, restore, empty.", no_args_is_help=True)
 
-PURGED = 2000
-"""Entries thrown away at once: their numbers fit into an attribute."""
 On = Annotated[Path, typer.Argument(help="A directory on a mount.", parser=Path)]
-
-
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """Something in the trash."""
-
-    held: Path
-    """Where the trash shows it."""
-    ino: int
-    path: str
-    """Where it was, from the root of the file system."""
-    removed_ns: int
-    mode: int
-    size: int
 
 
 @app.command("list")
@@ -96,25 +78,9 @@ def empty(
     """Throw away for good what was removed in a directory and below."""
     horizon_ns = time.time_ns() - seconds_of(older) * 10**9
     old = [one for one in _below(directory) if one.removed_ns <= horizon_ns]
-    for start in range(0, len(old), PURGED):
-        _purge(old[start : start + PURGED])
+    purge(old)
     inside = place_of(directory).inside
     report("emptied", f"threw {len(old)} away", as_json=as_json, path=inside, entries=len(old))
-
-
-def _purge(entries: list[Entry]) -> None:
-    """Throw entries away together, or one by one where the mount is of an older version."""
-    numbers = b" ".join(b"%d" % one.ino for one in entries)
-    try:
-        os.setxattr(entries[0].held.parent, "user.cfs.purge", numbers)
-    except OSError as error:
-        if error.errno != errno.EROFS:
-            raise
-    else:
-        return
-    for one in entries:
-        with contextlib.suppress(FileNotFoundError):
-            (one.held.rmdir if stat.S_ISDIR(one.mode) else one.held.unlink)()
 
 
 @app.command()
@@ -147,96 +113,26 @@ def undelete(
 ) -> None:
     """Have a removed file, or directory and all that was removed in it, back where it was.
 
-    Of several removed from one place the last one comes back; what is there now stays.
+    Of several removed from one place the last one comes back; what is there now stays. Removed
+    directories above it come back as they were. If it is interrupted, run it again.
     """
     place = place_of(path)
-    inside = place.inside
-    newest = _newest_in(place) or {
-        one.path: one  # they come oldest first
-        for one in _entries(place.root)
-        if one.path == inside or one.path.startswith(inside.rstrip("/") + "/")
-    }
-    if not newest:
-        raise NotFound(f"{inside} is not in the trash; see 'cfs trash list', or a snapshot")
-    back = there = 0
-    for inner, one in sorted(newest.items()):
-        target = place.at(inner)
-        if os.path.lexists(target):
-            there += not stat.S_ISDIR(one.mode)
-            continue
-        if stat.S_ISDIR(one.mode):
-            _directory_back(one, target)
-        else:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            one.held.rename(target)
-        back += 1
+    inside, outcome = place.inside, undelete_at(place)
+    back, there, failures = outcome.restored, outcome.left, outcome.failures
     said = f"{inside}: {back} back" + (f", {there} left as they are now" if there else "")
     report("restored", said, as_json=as_json, path=inside, restored=back, left=there)
-
-
-def _directory_back(one: Entry, target: Path) -> None:
-    target.mkdir(parents=True)
-    was = one.held.lstat()
-    os.chown(target, was.st_uid, was.st_gid)
-    target.chmod(stat.S_IMODE(was.st_mode))
-    with contextlib.suppress(FileNotFoundError):
-        one.held.rmdir()  # out of the trash: it is made anew
-
-
-def _newest_in(place: Place) -> dict[str, Entry]:
-    """Give the file that was removed last at a path, by its directory if that is still there.
-
-    Empty: it was a directory, with more that was removed in it, or everything has to be looked at.
-    """
-    try:
-        parent = place.path.parent.stat().st_ino
-        found = list(_told(place.root / SNAPSHOTS / ".trash", f".{parent}"))
-    except OSError:
-        return {}
-    same = [one for one in found if one.path.rpartition("/")[2] == place.path.name]
-    last = max(same, key=lambda one: one.removed_ns, default=None)
-    return {} if last is None or stat.S_ISDIR(last.mode) else {place.inside: last}
+    for failed, reason in failures.items():
+        said = f"not restored: {one_line(failed)}: {one_line(reason)}"
+        report("not_restored", said, as_json=as_json, path=failed, reason=reason)
+    if failures:
+        failed, reason = next(iter(failures.items()))
+        more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
+        raise Refused(f"{failed}{more} was not restored: {reason}")
 
 
 def _below(directory: Path) -> Iterator[Entry]:
     place = place_of(directory)
     prefix = place.inside.rstrip("/") + "/"
-    for one in _entries(place.root):
+    for one in all_entries(place.root):
         if one.path.startswith(prefix):
             yield one
-
-
-def _entries(root: Path) -> list[Entry]:
-    """Give everything in the trash, oldest first."""
-    held = root / SNAPSHOTS / ".trash"
-    try:
-        found = list(_told(held))
-    except PermissionError as error:
-        raise Refused("only root may look into the trash; use sudo") from error
-    except OSError as error:
-        if error.errno != errno.ENODATA:
-            raise
-        found = list(_told_one_by_one(held))
-    return sorted(found, key=lambda one: one.removed_ns)
-
-
-def _told(held: Path, among: str = "") -> Iterator[Entry]:
-    """Yield what the mount tells of its trash, many at a time; see `cfs.fs.client.trash`."""
-    position = f"0.0.0{among}"
-    while position:
-        page = json.loads(os.getxattr(held, f"user.cfs.entries.{position}"))
-        for said in page["entries"]:
-            yield _entry(held / said["entry"], said)
-        position = page["next"]
-
-
-def _told_one_by_one(held: Path) -> Iterator[Entry]:
-    """Do the same on a mount of an older version."""
-    for name in sorted(path.name for path in held.iterdir()):
-        with contextlib.suppress(OSError):  # it went between the two
-            yield _entry(held / name, json.loads(os.getxattr(held, f"user.cfs.entry.{name}")))
-
-
-def _entry(held: Path, said: dict[str, Any]) -> Entry:
-    path = said["directory"].rstrip("/") + "/" + said["name"]
-    return Entry(held, said["ino"], path, said["removed_ns"], said["mode"], said["size"])

@@ -18,7 +18,7 @@ def trash(cluster):
 
 
 def store(path):
-    """Make a file that the cluster has: the mount hears of the trash only with its next renewal."""
+    """Make a file that the cluster has."""
     with path.open("w") as file:
         file.write("x")
         file.flush()
@@ -37,20 +37,12 @@ def test_a_removed_tree_comes_back_as_it_was(cluster, trash):
     os.link(top / "file", top / "deep" / "twin")
     (top / "deep" / "link").symlink_to("er/small")
     (top / "deep").chmod(0o750)
-    for path in (top / "file", top / "deep" / "er" / "small"):
-        with path.open("rb") as file:  # the mount hears of the trash only with its next renewal
-            os.fsync(file.fileno())
     before = picture(top)
     shutil.rmtree(top)
     assert {"/work", "/work/deep", "/work/deep/er/small"} <= set(lying(cluster.mount))
     cfs("undelete", top)
     after = picture(top)
-    missing = before.keys() - after.keys()
-    assert missing in ({"file"}, {"deep/twin"}), "a name that was not the last is not kept"
-    for name in after:
-        if name not in {"file", "deep/twin"}:
-            assert after[name][:2] == before[name][:2]
-            assert after[name][7] == before[name][7]
+    assert after == before
     assert lying(top) == []
 
 

@@ -41,6 +41,8 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     lost: tuple[int, ...] = ()
     opened: int = 0
     """Stamp of the session's last opening in the shard; an expiry leads to another."""
+    trash: bool = False
+    """See `RenewReply.trash`."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

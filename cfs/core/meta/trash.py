@@ -4,7 +4,7 @@ An inode that is unlinked or removed goes to the trash instead of becoming an or
 seconds: its record there is the only thing written instead of the orphan's. It keeps its data and,
 a directory, its parent, so paths can be put together again. A new name takes it out (`links`); time
 or a wish to empty makes it an orphan. What is replaced by a rename or never had a name does not
-come here.
+come here. For a name that was not the last, clients leave a note (`cfs.fs.client.link_notes`).
 """
 
 from __future__ import annotations

@@ -27,6 +27,7 @@ limits      every bound of this package and its reason
 
 claim       the claim of every client on the whole file system, shared or exclusive
 description attributes of many files, for listings of objects
+link_notes  how the trash keeps a removed name of a file that has other names
 tree_copy   making one tree what another is or was, by reference
 whole_entries  entries with all that belongs to them: looked up, made alike, removed
 """

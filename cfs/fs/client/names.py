@@ -18,21 +18,25 @@ from __future__ import annotations
 import errno
 import stat
 
+import structlog
 from msgspec.structs import replace
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.protection import PROTECTION_LEVEL
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
+from cfs.fs.client import link_notes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
 from cfs.fs.client.numbers import PAST, refuse
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
+
+_LOG = structlog.get_logger()
 
 LOOKS_MAX = 16
 """Looks for a name that others change all the time; then what it led to a moment ago counts."""
@@ -401,15 +405,49 @@ class Names:
         op = meta.Unlink(
             parent=parent, name=name, ino=ino, caller=caller, keeps_versions=self._keeps_versions()
         )
-        if await self.client.local.unlink(op, self.client.deadline()):
-            return
-        await self._pin_if_open(parent, name)
-        gone = await self._remove(op)
-        if gone is not None:
-            self._discard_if_gone(gone)
+        await self.client.session.ensure(shard_of(Ino(parent)), self.client.deadline())
+        linked = await self._linked(parent, name) if self._has_trash(parent) else 0
+        if not await self.client.local.unlink(op, self.client.deadline()):
+            await self._pin_if_open(parent, name)
+            gone = await self._remove(op)
+            if gone is not None:
+                self._discard_if_gone(gone)
+                linked = gone.ino if gone.nlink and self._has_trash(parent) else 0
+        if linked:
+            try:
+                link = link_notes.RemovedLink(linked, parent, 0, name)
+                await self.note_removed_link(parent, link)
+            except CfsError as error:  # the name is removed: a full quota must not make `rm` fail
+                _LOG.warning("removed_link_not_kept", ino=linked, error=str(error))
+
+    def _has_trash(self, parent: int) -> bool:
+        return self.client.session.keeps_removed(parent)
+
+    async def _linked(self, parent: int, name: bytes) -> int:
+        """Return the inode behind a name if it is a file that has other names, else 0."""
+        try:
+            attr = await self.lookup(parent, name)
+        except FsError:
+            return 0  # the removal reports it
+        return attr.ino if attr.nlink > 1 and not stat.S_ISDIR(attr.mode) else 0
+
+    async def note_removed_link(self, directory: int, link: link_notes.RemovedLink) -> None:
+        """Put a note into the trash, by way of a directory; see `link_notes`."""
+        client = self.client
+        note = link_notes.temporary_name(client.session.id, client.clock.time_ns())
+        await self.create(
+            directory, note, link_notes.MODE, rdev=link_notes.MARK, target=link.target()
+        )
+        op = meta.Unlink(parent=directory, name=note)
+        if not await client.local.unlink(op, client.deadline()):
+            await self._remove(op)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """See `unlink`: True when it is removed."""
+        if self._has_trash(parent):
+            inode = self.client.inodes.get(self.said(parent, name) or 0)
+            if inode is not None and inode.linked:
+                return None
         op = meta.Unlink(parent=parent, name=name, caller=caller)
         return self.client.local.try_unlink(op)
 
@@ -454,7 +492,10 @@ class Names:
         `replaces`: who must be at the new name, 0: nobody; else ESTALE. -1: whoever is.
         """
         if parent == TRASH and new_parent < PAST:
-            await self.link(await self._snapshots.thrown(name), new_parent, new_name)
+            ino, note = await self._snapshots.thrown(name)
+            await self.link(ino, new_parent, new_name)
+            if note:
+                await self._snapshots.trash.purge(name)
             return
         refuse(parent, new_parent)
         client = self.client
@@ -527,7 +568,7 @@ class Names:
         file = client.inodes.file(ino or 0)
         if file is not None and file.opens and not file.pinned:
             await client.pin(file.ino, client.deadline())
-        if ino is not None and (client.session.keeps_removed or client.inodes[ino].linked):
+        if ino is not None and (self._has_trash(parent) or client.inodes[ino].linked):
             await client.commit(ino)
         return ino
 

@@ -19,7 +19,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.core.meta import acl as lists
 from cfs.core.meta.entries import SNAPSHOTS
-from cfs.fs.client import trash
+from cfs.fs.client import link_notes, trash
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.xattr_names import access_list
 from cfs.fs.client.listing import Listed
@@ -35,6 +35,8 @@ class PresentNames(Protocol):
     """What is asked of `Names`."""
 
     async def getattr(self, ino: int) -> Attr: ...
+
+    async def note_removed_link(self, directory: int, link: link_notes.RemovedLink) -> None: ...
 
 
 class PresentDirectories(Protocol):
@@ -92,7 +94,7 @@ class Snapshots:
         if name == b"..":
             return await self.names.getattr(directory.parent)
         if parent == TRASH:
-            return (await self.trash.find(name)).attr
+            return await self.trash.shown(await self.trash.find(name))
         if parent == seen_in(0, ROOT_INO) and name == trash.NAME:
             return self.trash.attr()
         return await self.past.lookup(parent, name)
@@ -121,14 +123,27 @@ class Snapshots:
 
     # --- what the trash can be told
 
-    async def thrown(self, name: bytes) -> int:
-        """Give the inode of a file in the trash that is to have a name again."""
+    async def thrown(self, name: bytes) -> tuple[int, bool]:
+        """Give the inode of a file that is to have a name again, and whether its entry is a note.
+
+        Raises ENOENT, EXDEV for a directory.
+        """
         attr = (await self.trash.find(name)).attr
+        if (link := link_notes.read(attr)) is not None:
+            return link.ino, True
         if stat.S_ISDIR(attr.mode):
             raise FsError(errno.EXDEV, "make a directory anew and move what was in it there")
-        return attr.ino
+        return attr.ino, False
 
     async def order(self, op: meta.SetXattr) -> None:
         """Carry out what is said to the trash by an extended attribute."""
         access.may_set_xattr(self.trash.attr(), op)
-        await self.trash.order(op.name, op.value)
+        if op.name != trash.NOTE:
+            await self.trash.order(op.name, op.value)
+            return
+        directory, _, entry = op.value.partition(b" ")
+        if not directory.isdigit() or len(directory) > len(str(PAST)):
+            raise FsError(errno.EINVAL)
+        thrown = await self.trash.find(entry)
+        link = link_notes.RemovedLink(thrown.attr.ino, thrown.parent, thrown.stamp, thrown.name)
+        await self.names.note_removed_link(int(directory), link)

@@ -2,15 +2,19 @@
 
 Its entries are what lost its last name lately, newest last, each named `STAMP.INO.NAME`: when it
 was removed (a stamp of its shard's clock, ns), its inode, and the name it had. Moving an entry out
-gives it a name again; removing one there throws it away for good. Reading one reads the file.
+gives it a name again; removing one there throws it away for good. Reading one reads the file. The
+note of a removed hard link (`link_notes`) is shown as the name and the file that it stands for.
 
 Its extended attributes say in JSON where things were, and throw many away at once:
 
     user.cfs.entry.NAME             of the entry NAME: removed_ns, ino, mode, size, parent, name,
-                                    directory (the path it was in)
+                                    directory (the path it was in), file (the file's inode, also for
+                                    a note), quota (a directory that had a quota)
     user.cfs.entries.POSITION       of some entries: `entries` (these with `entry`, their NAME) and
                                     `next`, the position where to go on, empty at the end
     user.cfs.purge                  write only: numbers of inodes to throw away, with spaces between
+    user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
+                                    by way of a directory, before its file is restored elsewhere
 
 The first position is `0.0.0`; `.PARENT` behind it asks for what was removed in that directory only.
 
@@ -19,6 +23,7 @@ However much lies there, what is held of it is bounded but for the removed direc
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import os
@@ -33,6 +38,8 @@ from cfs.core.api.meta import Attr
 from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, Thrown
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
+from cfs.core.meta.quota import is_top
+from cfs.fs.client import link_notes
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import PAST
 from cfs.fs.client.shards.router import Router
@@ -55,6 +62,7 @@ AGAIN_S = 1.0
 INFO = b"user.cfs.entry."
 ENTRIES = b"user.cfs.entries."
 PURGE = b"user.cfs.purge"
+NOTE = b"user.cfs.note"
 NAME_BYTES = 240
 """Of an entry's name: with `INFO` in front it still names an attribute."""
 PATHS_MAX = 100_000
@@ -111,7 +119,7 @@ class Trash:
             async with walk.turn:
                 if walk.may_go_on(at):
                     return await walk.page(at, limit)
-        walk = _Walk([_Entries(self._ask, s) for s in range(self._router.shards())])
+        walk = _Walk([_Entries(self._ask, s) for s in range(self._router.shards())], self.shown)
         async with walk.turn:
             self._walks.append(walk)
             return await walk.page(at, limit)
@@ -124,6 +132,13 @@ class Trash:
             if (thrown.stamp, thrown.attr.ino) == (stamp, ino):
                 return thrown
         raise FsError(errno.ENOENT)
+
+    async def shown(self, thrown: Thrown) -> Attr:
+        """Give the attributes of an entry; of a note those of its file, as long as that exists."""
+        if (link := link_notes.read(thrown.attr)) is not None:
+            with contextlib.suppress(FsError):
+                return await self._attr_of(link.ino)
+        return thrown.attr
 
     async def purge(self, name: bytes) -> None:
         """Throw an entry away for good. Raises ENOENT."""
@@ -182,7 +197,7 @@ class Trash:
                 break
             reply = await self._ask(shard, stamp, ino, PAGE)
             for thrown in reply.thrown:
-                if not parent or thrown.parent == parent[0]:
+                if not parent or _former(thrown).parent == parent[0]:
                     said = await self._said(thrown) | {"entry": os.fsdecode(_name(thrown))}
                     room -= len(json.dumps(said)) + 2
                     if room <= 0:
@@ -197,14 +212,17 @@ class Trash:
         return json.dumps({"entries": entries, "next": following}).encode()
 
     async def _said(self, thrown: Thrown) -> dict[str, Any]:
+        attr, former = await self.shown(thrown), _former(thrown)
         return {
-            "removed_ns": thrown.stamp,
+            "removed_ns": former.removed_ns or thrown.stamp,
             "ino": thrown.attr.ino,
-            "mode": thrown.attr.mode,
-            "size": thrown.attr.size,
-            "parent": thrown.parent,
-            "name": os.fsdecode(thrown.name),
-            "directory": os.fsdecode(await self._where(thrown.parent)),
+            "file": former.ino,
+            "mode": attr.mode,
+            "size": attr.size,
+            "quota": is_top(attr, attr.ino),
+            "parent": former.parent,
+            "name": os.fsdecode(former.name),
+            "directory": os.fsdecode(await self._where(former.parent)),
         }
 
     # --- paths
@@ -305,7 +323,8 @@ class _Walk:
     Whoever lists takes pages, and may come back for what did not fit into the last one.
     """
 
-    def __init__(self, shards: list[_Entries]) -> None:
+    def __init__(self, shards: list[_Entries], shown: Callable[[Thrown], Awaitable[Attr]]) -> None:
+        self._shown = shown
         self.turn = trio.Lock()
         self._shards = shards
         self._next: list[Thrown | None] | None = None
@@ -327,10 +346,9 @@ class _Walk:
                 break
             self._count += 1
             if self._count > at:
-                kind = stat.S_IFMT(thrown.attr.mode)
-                self._ready.append(
-                    Listed(_name(thrown), thrown.attr.ino, kind, self._count + 2, thrown.attr)
-                )
+                attr = await self._shown(thrown)
+                kind = stat.S_IFMT(attr.mode)
+                self._ready.append(Listed(_name(thrown), attr.ino, kind, self._count + 2, attr))
         return list(self._ready)[:limit]
 
     async def _oldest(self) -> Thrown | None:
@@ -345,7 +363,13 @@ class _Walk:
 
 
 def _name(thrown: Thrown) -> bytes:
-    return (b"%020d.%x." % (thrown.stamp, thrown.attr.ino) + thrown.name)[:NAME_BYTES]
+    return (b"%020d.%x." % (thrown.stamp, thrown.attr.ino) + _former(thrown).name)[:NAME_BYTES]
+
+
+def _former(thrown: Thrown) -> link_notes.RemovedLink:
+    """Return the file and the name that an entry stands for."""
+    own = link_notes.RemovedLink(thrown.attr.ino, thrown.parent, thrown.stamp, thrown.name)
+    return link_notes.read(thrown.attr) or own
 
 
 def _numbers(words: list[bytes]) -> list[int] | None:

@@ -8,13 +8,16 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
+from cfs.core.meta import acl
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import identity
+from cfs.fs.client.numbers import PAST, identity, of_present
+from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
 
 PAGE = 256
 PIECE = 1 << 30
@@ -30,6 +33,26 @@ def untouched(one: Attr, other: Attr) -> bool:
     )  # fmt: skip
 
 
+def flagged(attr: Attr) -> bool:
+    """Tell whether an inode is immutable or append-only."""
+    return attr.protection is not None and attr.protection.flagged
+
+
+def alike(wanted: Attr, there: Attr) -> bool:
+    """Tell whether an inode has the attributes of another and, as far as they tell, its bytes."""
+    if stat.S_ISREG(wanted.mode) and identity(wanted.ino) == identity(there.ino):
+        return _state(wanted) == _state(there)
+    return _state(wanted)[:-1] == _state(there)[:-1]
+
+
+def _rights(attr: Attr) -> tuple[object, ...]:
+    return attr.mode, attr.uid, attr.gid, attr.acl
+
+
+def _state(attr: Attr) -> tuple[object, ...]:
+    return *_rights(attr), attr.size, attr.mtime_ns, attr.data_version
+
+
 class WholeEntries:
     """`Files`, for one caller."""
 
@@ -37,53 +60,125 @@ class WholeEntries:
         self._files = files
         self._caller = caller
 
-    async def contents(self, wanted: Attr, target: int, flags: int) -> None:
-        """Let a file have the bytes of another, by reference; `flags` more for opening it."""
+    async def contents(self, wanted: Attr, target: Attr) -> None:
+        """Let a file have the bytes and holes of another, by reference.
+
+        The size is set first, so a quota refuses the change before any byte is overwritten.
+        """
         files, offset = self._files, 0
-        to = await files.open(target, os.O_WRONLY | flags, caller=self._caller)
+        writer = None if self.owns(target) else self._caller  # an owner could change the mode
+        async with (
+            self._opened(wanted.ino, os.O_RDONLY, self._caller) as from_,
+            self._opened(target.ino, os.O_WRONLY, writer) as to,
+        ):
+            if target.size != wanted.size:
+                await files.setattr(target.ino, size=wanted.size, caller=writer)
+            if target.nlink and target.mode & 0o077 and _rights(target) != _rights(wanted):
+                await files.setattr(target.ino, mode=0o600, caller=self._caller)
+            while offset < wanted.size:
+                length = min(PIECE, wanted.size - offset)
+                count = await files.copy_file_range(from_, offset, to, offset, length)
+                if not count:
+                    break
+                offset += count
+            if (await files.getattr(target.ino)).allocated > wanted.allocated:
+                await self._punch_holes(from_, to, wanted.size)
+
+    @asynccontextmanager
+    async def _opened(self, ino: int, flags: int, caller: Caller | None) -> AsyncIterator[int]:
+        handle = await self._files.open(ino, flags, caller=caller)
         try:
-            from_ = await files.open(wanted.ino, os.O_RDONLY, caller=self._caller)
-            try:
-                while offset < wanted.size:
-                    length = min(PIECE, wanted.size - offset)
-                    count = await files.copy_file_range(from_, offset, to, offset, length)
-                    if not count:
-                        break
-                    offset += count
-            finally:
-                await files.release(from_)
-            if (await files.getattr(target)).size != wanted.size:
-                await files.setattr(target, size=wanted.size, caller=self._caller)
+            yield handle
         finally:
-            await files.release(to)
+            await self._files.release(handle)
+
+    async def _punch_holes(self, from_: int, to: int, size: int) -> None:
+        """Punch the holes of one file into another: short ranges are copied as bytes."""
+        data = 0
+        while (hole := await self._seek(from_, data, os.SEEK_HOLE, size)) < size:
+            data = await self._seek(from_, hole, os.SEEK_DATA, size)
+            if data > hole:
+                await self._files.fallocate(to, PUNCH_HOLE | KEEP_SIZE, hole, data - hole)
+
+    async def _seek(self, handle: int, offset: int, whence: int, size: int) -> int:
+        try:
+            return await self._files.lseek(handle, offset, whence)
+        except FsError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return size
+
+    def owns(self, attr: Attr) -> bool:
+        """Tell whether the caller is root or the owner of an inode."""
+        return self._caller is None or self._caller.uid in {0, attr.uid}
 
     async def attributes(self, wanted: Attr, ino: int) -> None:
-        """Let an inode have the mode, owner, times and extended attributes of another."""
-        files, link = self._files, stat.S_ISLNK(wanted.mode)
-        atime_ns, mtime_ns = wanted.atime_ns, wanted.mtime_ns
-        mode = None if link else stat.S_IMODE(wanted.mode)
-        try:
-            await files.setattr(
-                ino, mode=mode, uid=wanted.uid, gid=wanted.gid, atime_ns=atime_ns,
-                mtime_ns=mtime_ns, caller=self._caller,
-            )  # fmt: skip
-        except FsError as error:  # only root may give files away: they are the caller's then
-            if self._caller is None or error.errno not in _GIVEN_UP:
-                raise
-            await files.setattr(
-                ino, mode=mode, atime_ns=atime_ns, mtime_ns=mtime_ns, caller=self._caller
-            )
-        before = await files.listxattr(wanted.ino, caller=self._caller)
-        after = await files.listxattr(ino, caller=self._caller)
-        for name in after - before:
-            await self._try(files.removexattr(ino, name, caller=self._caller))
-        for name in before:
-            value = await files.getxattr(wanted.ino, name, caller=self._caller)
-            if name in after and await files.getxattr(ino, name, caller=self._caller) == value:
-                continue
-            await self._try(files.setxattr(ino, name, value, caller=self._caller))
+        """Let an inode have the owner, extended attributes, ACLs, mode and times of another.
 
-    async def _try(self, change: Awaitable[None]) -> None:
+        The order matters: a new owner takes set-id bits away, and the group bits of the mode are
+        only a mask once the ACL is there.
+        """
+        files, caller = self._files, self._caller
+        there = await files.getattr(ino)
+        if there.uid != wanted.uid:
+            await self._try(files.setattr(ino, uid=wanted.uid, caller=caller))
+        if there.gid != wanted.gid:
+            await self._try(files.setattr(ino, gid=wanted.gid, caller=caller))
+        before, after = await self.xattrs(wanted.ino), await self.xattrs(ino)
+        for name in after.keys() - before.keys():
+            await self._try(files.removexattr(ino, name, caller=caller))
+        for name in sorted(before, key=lambda name: name == acl.ACCESS):
+            if after.get(name) != before[name]:
+                await self._try(files.setxattr(ino, name, before[name], caller=caller))
+        there = await files.getattr(ino)
+        mode = wanted.mode
+        if there.uid != wanted.uid:  # it would run with the rights of the caller
+            mode &= ~stat.S_ISUID
+        if there.gid != wanted.gid:
+            mode &= ~stat.S_ISGID
+        if self.owns(there) or (there.mode, there.mtime_ns) != (mode, wanted.mtime_ns):
+            await files.setattr(
+                ino, mode=None if stat.S_ISLNK(mode) else stat.S_IMODE(mode),
+                atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns, caller=caller,
+            )  # fmt: skip
+
+    async def flags(self, wanted: Attr, ino: int) -> None:
+        """Make an inode immutable or append-only if another is; no flag is ever cleared."""
+        if wanted.protection is not None and wanted.protection.flagged:
+            await self._try(
+                self._files.retention.set_flags(
+                    ino, immutable=wanted.protection.immutable or None,
+                    append_only=wanted.protection.append_only or None, caller=self._caller,
+                )
+            )  # fmt: skip
+
+    @asynccontextmanager
+    async def naming(self, directory: int, name: bytes = b"") -> AsyncIterator[None]:
+        """Put a path into the shard's refusal to change a protected inode."""
+        try:
+            yield
+        except FsError as error:
+            if not error.detail.get("protected"):
+                raise
+            path = (await self._files.path_of(directory)).rstrip(b"/") + b"/" + name
+            raise FsError(error.errno, f"{path.decode(errors='replace')}: {error}") from error
+
+    async def xattrs(self, ino: int) -> dict[bytes, bytes]:
+        """Give the extended attributes that the caller may see, ACLs included."""
+        files, caller = self._files, self._caller
+        names = await files.listxattr(ino, caller=caller)
+        return {name: await files.getxattr(ino, name, caller=caller) for name in sorted(names)}
+
+    async def original(self, wanted: Attr) -> Attr | None:
+        """Give the live inode of a file of a snapshot if only its names have changed since."""
+        if wanted.ino < PAST:
+            return None
+        now = await self.attr(of_present(wanted.ino, self._files.client.router.site()))
+        if now is None or not now.nlink or not self.owns(now) or _state(now) != _state(wanted):
+            return None
+        return now if await self.xattrs(now.ino) == await self.xattrs(wanted.ino) else None
+
+    async def _try(self, change: Awaitable[object]) -> None:
         """Change what only root may; for others it stays as it came."""
         try:
             await change
@@ -146,7 +241,8 @@ class WholeEntries:
             way.pop()
             change = self._files.rmdir if directory else self._files.unlink
             try:
-                await change(parent, name, caller=self._caller)
+                async with self.naming(parent, name):
+                    await change(parent, name, caller=self._caller)
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise

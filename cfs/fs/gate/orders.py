@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from cfs.core.api.meta import Caller
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import ControlJob, TakeTree
 from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
@@ -77,9 +77,21 @@ async def _answer(
             raise FsError(errno.EINVAL)
         if name:
             source = (await files.lookup(source, name, caller=caller)).ino
+    if asked.restore and (attr := await files.getattr(source)).nlink == 0 and asked.name:
+        return await _copy_from_trash(files, attr, directory, asked.name, caller)
     return await files.take_tree(
         TakeTree(
             source=source, parent=directory, name=asked.name, path=asked.path,
             restore=asked.restore, remove=asked.remove, caller=caller, rate=asked.rate,
         )
     )  # fmt: skip
+
+
+async def _copy_from_trash(
+    files: Files, attr: Attr, directory: int, name: bytes, caller: Caller | None
+) -> dict[str, Any]:
+    """Copy a removed file here and now: a job for each would take many times as long."""
+    from cfs.fs.client.tree_copy import copy_file  # noqa: PLC0415 - as `Files` above
+
+    await copy_file(files, attr, directory, name, caller)
+    return {"id": 0}

@@ -379,7 +379,7 @@ class MetaService:
             led.freezer.thaw(request.epoch)
         return meta.Empty()
 
-    async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:
+    async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:  # noqa: C901 - a case a command
         led = self.led(shard_of_group(GroupId(request.group)))
         if request.read:
             await led.group.read_barrier()
@@ -399,6 +399,8 @@ class MetaService:
                 _, (result,) = await led.propose(command)
             case commands.MarkTree():
                 result = await participant.mark(led, command)
+            case commands.SetTrash():
+                result = await trash.set_retention(led, command)
             case commands.SetCaps(epoch=epoch) if epoch:
                 result = await led.freezer.limit(command)
             case commands.Mend(ino=ino) | commands.DropEntry(parent=ino):

@@ -410,7 +410,9 @@ class RootOffice:
     def _taking(self, connect: Connect | None) -> TreeJobs | None:
         if connect is None:
             return None
-        trees = TreeJobs(replica=self.replica, jobs=self.jobs, connect=connect)
+        trees = TreeJobs(
+            replica=self.replica, jobs=self.jobs, connect=connect, quotas=self._quota_commands
+        )
         self.snapshots.read_by = trees.reads
         return trees
 

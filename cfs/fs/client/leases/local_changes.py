@@ -478,7 +478,7 @@ class LocalChanges:
 
     def _stays(self, ino: int) -> bool:
         """Tell whether a file can be read when it has lost a name."""
-        return self._session.keeps_removed or self._inodes[ino].linked
+        return self._session.keeps_removed(ino) or self._inodes[ino].linked
 
     async def _flush(self, ino: int, deadline: float) -> None:
         """Commit what `_in_line` cannot."""

@@ -60,8 +60,6 @@ class Session:
         self._reasserting: set[int] = set()
         self._numberings: dict[int, Numbers] = {}
         self._over = False
-        self.keeps_removed = False
-        """There is a trash: what is removed can be read again."""
 
     async def start(self, nursery: trio.Nursery, session: int) -> None:
         """Begin to renew. `session` is an id that `root.session` gave and nobody else uses."""
@@ -85,6 +83,11 @@ class Session:
         """Give for how long leases have not been renewed that were to be; 0.0: all are."""
         ends = [s.trust_until for s in self._shards.values() if s.trust_until > -math.inf]
         return max(0.0, trio.current_time() - min(ends, default=math.inf))
+
+    def keeps_removed(self, ino: int) -> bool:
+        """Tell whether an inode goes to the trash when it is removed; current while trusted."""
+        state = self._shards.get(shard_of(Ino(ino)))
+        return state is not None and state.trash
 
     def known(self, shard: int) -> ShardSession | None:
         """Give the session in a shard, if the shard is in use."""
@@ -293,6 +296,7 @@ class Session:
         assert isinstance(reply, meta.OpenSessionReply)
         self._fences.close_shard(state.shard)
         state.opened = reply.opened
+        state.trash = reply.trash
         state.term_s = reply.term_ms / 1000
         state.trust_until = sent + state.term_s
         if reply.lost:
@@ -362,11 +366,11 @@ class Session:
             return
         for lease in drops:
             self._fences.release_ino(lease.ino)
-        self.keeps_removed = reply.trash
         failed = set(reply.not_led) | set(reply.unknown)
         for state in states:
             if state.shard not in failed:
-                state.trust_until = max(state.trust_until, sent + state.term_s)
+                if sent + state.term_s >= state.trust_until:  # replies may overtake each other
+                    state.trust_until, state.trash = sent + state.term_s, reply.trash
                 continue
             if state.shard in reply.not_led:
                 self._router.forget(group_of(ShardId(state.shard)), node)

@@ -14,7 +14,7 @@ class ShardSession:
 
     __slots__ = (
         "at", "data", "drops", "limits", "names", "opened", "opening", "parting", "shard", "term_s",
-        "trust_until",
+        "trash", "trust_until",
     )  # fmt: skip
 
     def __init__(self, shard: int, data: Lane, names: Lane) -> None:
@@ -28,6 +28,8 @@ class ShardSession:
         """Index of the shard's log at which every operation that is answered had been applied."""
         self.limits = -1
         """Version of what is limited by quotas, as last heard; see `quotas`."""
+        self.trash = False
+        """The shard keeps removed files, as of the reply that `trust_until` rests on."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}

@@ -42,6 +42,7 @@ from cfs.core.errors import (
 )
 from cfs.core.meta import commands, mirror, read
 from cfs.core.meta.intents import Phase
+from cfs.core.meta.trash import is_kept
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
 from cfs.fs.meta.leases.latch import Latches
 from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, not_owned
@@ -426,8 +427,9 @@ class LedShard:
         status = read.session(state, session)
         applied, opened = (status.applied, status.opened_hlc) if status else (0, 0)
         return meta.OpenSessionReply(
-            term_ms=TERM_MS, applied_seq=applied, lost=tuple(lost), opened=opened
-        )
+            term_ms=TERM_MS, applied_seq=applied, lost=tuple(lost), opened=opened,
+            trash=is_kept(state),
+        )  # fmt: skip
 
     def check_owner(self, session: int, peer: Any) -> None:
         """Raise Refused unless a session is this member's, as far as anybody can tell."""

@@ -12,6 +12,7 @@ from cfs.core.api.trash import ListTrash, ListTrashReply, PurgeTrash, Thrown
 from cfs.core.errors import Retryable
 from cfs.core.meta import commands, keys, read, results
 from cfs.core.meta.trash import EMPTIED_MAX, is_due, listing
+from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.led import LedShard
 from cfs.net.ports import WallClock
 
@@ -44,6 +45,18 @@ async def purge(led: LedShard, request: PurgeTrash) -> meta.Empty:
     for start in range(0, len(inos), EMPTIED_MAX):
         await _empty(led, commands.EmptyTrash(inos=inos[start : start + EMPTIED_MAX]))
     return meta.Empty()
+
+
+async def set_retention(led: LedShard, command: commands.SetTrash) -> results.Result:
+    """Apply `SetTrash`, and return when no client can act on the setting from before.
+
+    A client that knows of no trash drops the dirty data of a file that it removes. It learns the
+    setting with each renewal of its leases, so the leases renewed until now have to run out.
+    """
+    _, (result,) = await led.propose(command)
+    if command.keep_s:
+        await trio.sleep((TERM_MS + MARGIN_MS) / 1000)
+    return result  # type: ignore[no-any-return]
 
 
 async def expire(led: LedShard, clock: WallClock) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import errno
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
+import trio
 
 from cfs.core.api import admin
 from cfs.core.api.quota import (
@@ -19,11 +21,12 @@ from cfs.core.api.quota import (
     MakeRoom,
     MakeRoomReply,
 )
-from cfs.core.errors import CfsError, Malformed, Refused
+from cfs.core.errors import CfsError, FsError, Malformed, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import totals
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.core.root.records import JobState
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
 from cfs.fs.root.member.view import ClusterView
@@ -32,6 +35,7 @@ from cfs.fs.root.quotas import Quotas, add_up
 from cfs.fs.root.replica import RootReplica
 from cfs.net.handlers import Context, Handler
 
+JOB_LOOK_S = 0.1
 TRIES = 3
 """Counts of a shard that clients change meanwhile."""
 
@@ -97,6 +101,64 @@ class QuotaCommands:
         if record.phase != QuotaPhase.CLEARING:
             await self._worker.put(record, phase=QuotaPhase.CLEARING)
         return admin.QuotaJob(job=await self._job(domain, by))
+
+    async def restore(self, former: int, directory: int, *, anywhere: bool) -> None:
+        """Move the quota of a removed directory to the one that a restore put in its place.
+
+        The quota is found by the former inode or, as it may have moved before, by the path. Unless
+        it may go `anywhere`, it goes only to the path that it was set on. Returns when it is in
+        force; does nothing if it was removed, or if another quota covers the directory.
+        """
+        domain, by = Domain(TREE, directory), "a restore"
+        record = quotas.find(self._replica.state, domain)
+        if record is None:
+            if (await self._paths.attributes(directory)).project:
+                return
+            path = await self._paths.path_of(directory)
+            old = await self._of_removed(
+                lambda r: r.name == path or (anywhere and r.domain.id == former), first=former
+            )
+            if old is None:
+                return
+            await self._check_alone(directory)
+            new = msgspec.structs.replace(old, domain=domain, name=path, version=0)
+            record = await self._worker.put(new, phase=QuotaPhase.MARKING)
+            await self._remove(admin.QuotaRemove(kind=TREE, id=old.domain.id), by)
+        if record.phase in {QuotaPhase.MARKING, QuotaPhase.LIMITING}:
+            number = await self._job(domain, by)
+            while (job := self._jobs.find(number)).state == JobState.RUNNING:  # noqa: ASYNC110
+                await trio.sleep(JOB_LOOK_S)
+            if job.state != JobState.DONE:
+                raise Refused(
+                    f"job {number}, which sets the quota of {record.name}, is {job.state}"
+                )
+
+    async def restore_above(self, directory: int) -> None:
+        """Do as `restore` for a directory and those above it, which may have been created anew."""
+        if not (await self._paths.attributes(directory)).project:
+            path = await self._paths.path_of(directory) + "/"
+            old = await self._of_removed(lambda record: path.startswith(record.name + "/"))
+            if old is not None:
+                for _ in range(path.count("/") - old.name.count("/") - 1):
+                    directory = (await self._paths.attributes(directory)).parent
+                await self.restore(old.domain.id, directory, anywhere=False)
+
+    async def _of_removed(
+        self, fits: Callable[[QuotaRecord], bool], *, first: int = 0
+    ) -> QuotaRecord | None:
+        """Find a quota whose directory is removed: that of the inode `first`, else the newest."""
+        known = [r for r in quotas.read_all(self._replica.state) if quotas.is_tree(r) and fits(r)]
+        for record in sorted(known, key=lambda r: (r.domain.id != first, -r.version)):
+            if record.phase == QuotaPhase.CLEARING:
+                continue
+            try:
+                if (await self._paths.attributes(record.domain.id)).nlink:
+                    continue
+            except FsError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+            return record
+        return None
 
     async def _job(self, domain: Domain, by: str) -> int:
         for job in self._jobs.active("quota"):

@@ -16,7 +16,7 @@ import gc
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import structlog
@@ -51,6 +51,14 @@ Connect = Callable[[trio.Nursery], Awaitable[Files]]
 """Makes a client whose work goes on in a nursery: `cfs.cli.client_node.connect`."""
 
 
+class FormerQuotas(Protocol):
+    """Gives directories the quotas of removed ones: `cfs.fs.root.commands.quotas`."""
+
+    async def restore(self, former: int, directory: int, *, anywhere: bool) -> None: ...
+
+    async def restore_above(self, directory: int) -> None: ...
+
+
 class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
     """What a job is to do."""
 
@@ -66,7 +74,15 @@ class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
 class TreeJobs:
     """Starts them for clients, and runs them."""
 
-    def __init__(self, *, replica: RootReplica, jobs: Jobs, connect: Connect) -> None:
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        jobs: Jobs,
+        connect: Connect,
+        quotas: FormerQuotas | None = None,
+    ) -> None:
+        self._quotas = quotas
         self._replica = replica
         self._jobs = jobs
         self._connect = connect
@@ -113,11 +129,18 @@ class TreeJobs:
         caller = Caller(*spec.caller) if spec.caller is not None else None
         async with self.client() as files, open_tasks() as tasks:
             context.message = spec.path
+            quotas = self._quotas if spec.restore else None
+
+            async def restore_quota(former: int, directory: int) -> None:
+                if quotas is not None:
+                    await files.sync()
+                    await quotas.restore(former, directory, anywhere=caller is None)
+
             copy = TreeCopy(
                 files, restore=spec.restore, remove=spec.remove, caller=caller,
                 mark=b"%d-%d" % (job.number, files.client.session.id), pace=context.pace,
                 working=lambda number: number != job.number and self._is_active(number),
-                anew=files.beside_exclusive,
+                anew=files.beside_exclusive, restore_quota=restore_quota,
             )  # fmt: skip
 
             async def look() -> None:
@@ -127,6 +150,9 @@ class TreeJobs:
             if context.cursor:
                 await copy.resume(context.cursor)
             else:
+                source = await files.getattr(spec.source)
+                if quotas is not None and source.project and source.nlink:
+                    await quotas.restore_above(spec.parent)
                 await copy.begin(spec.source, spec.parent, spec.name)
             kept = trio.current_time()
             while await copy.step():
@@ -147,7 +173,7 @@ class TreeJobs:
         cursor = msgspec.msgpack.encode(copy.cursor)
         entries = copy.cursor.done.entries
         await files.sync()
-        context.advance(entries - context.done, cursor=cursor)
+        context.advance(max(0, entries - context.done), cursor=cursor)
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Files]:

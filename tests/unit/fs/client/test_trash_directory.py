@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import trio
 
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
@@ -17,6 +18,7 @@ from cfs.core.meta import commands
 from cfs.fs.client import trash
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import TRASH
+from cfs.fs.meta.shard.trash import set_retention
 from tests.unit.fs.client.world import World, run
 
 
@@ -160,5 +162,46 @@ def test_what_was_just_removed_here_is_in_it() -> None:
         await files.sync()
         await files.unlink(top.ino, b"f")  # ahead of the shard
         assert len(await told(files)) == before + 1
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("client", ["running", "cut off", "new"])
+def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: str) -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        await files.make_directories("/d")
+        await files.sync()
+        if client == "cut off":
+            world.cut.add("a")
+        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        world.cut.clear()
+        if client == "new":
+            files = await world.client("b")
+        await files.write_file("/d/f", b"text")
+        await files.unlink((await files.walk("/d")).ino, b"f")
+        await trio.sleep(5)
+        (entry,) = await told(files)
+        assert await files.read_file(f"/.snapshots/.trash/{entry['entry']}") == b"text"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("delegate", [True, False])
+def test_a_removed_hard_link_is_listed_and_restored(*, delegate: bool) -> None:
+    async def scenario(world: World) -> None:
+        await set_retention(world.services[1].led(0), commands.SetTrash(keep_s=3600))
+        files = await world.client("a", delegate=delegate)
+        top = (await files.make_directories("/d")).ino
+        file = await files.write_file("/d/stays", b"text")
+        await files.link(file.ino, top, b"goes")
+        assert files.try_unlink(top, b"goes") is None
+        await files.unlink(top, b"goes")
+        assert [one.name for one in await files.list_directory("/d")] == [b"stays"]
+        (entry,) = await told(files, f".{top}")
+        assert (entry["name"], entry["file"], entry["size"]) == ("goes", file.ino, 4)
+        await files.rename(TRASH, os.fsencode(entry["entry"]), top, b"goes")
+        back = await files.walk("/d/goes")
+        assert (back.ino, back.nlink, await told(files)) == (file.ino, 2, [])
 
     run(scenario)

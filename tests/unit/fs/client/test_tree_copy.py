@@ -10,8 +10,10 @@ import pytest
 import trio
 
 from cfs.core.api.meta import Caller
+from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
+from cfs.core.meta import commands
 from cfs.fs.client import tree_copy, whole_entries
 from cfs.fs.client.files import Files
 from cfs.fs.client.tree_copy import PARTIAL, TreeCopy, count
@@ -169,3 +171,119 @@ def test_others_than_root_take_what_they_may_and_own_it() -> None:
             await one.begin(source, (await files.walk("/from/deep")).ino, b"into")
 
     run(scenario)
+
+
+async def snapshot(world: World, files: Files, path: str) -> int:
+    """Take a snapshot; give what it shows at a path."""
+    await files.sync()
+    batch = commands.Batch(world.clock.time_ns(), (commands.TakeSnapshot(epoch=1),))
+    await world.groups[1].propose(commands.encode_batch(batch))
+    world.snapshots = (Snapshot(epoch=1, name="then", scope=1, path="/", created_ms=0),)
+    return (await files.walk("/.snapshots/then" + path)).ino
+
+
+def restorer(files: Files, caller: Caller | None = None) -> TreeCopy:
+    mark = b"1-%d" % files.client.session.id
+    return TreeCopy(files, restore=True, remove=True, caller=caller, mark=mark, pace=no_pace)
+
+
+@pytest.mark.parametrize("unsaved", [2, 1000])
+@pytest.mark.parametrize("steps", [1, 4, 8, 12])
+def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(
+    steps: int, unsaved: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(whole_entries, "PAGE", 3)
+
+    async def scenario(world: World) -> None:
+        user, first, second = [await world.client(name) for name in "abc"]
+        top = await grow(user)
+        before, source = await picture(user, "/from"), await snapshot(world, user, "/from")
+        await user.write_file("/from/f3", b"damage")
+        await user.unlink(top, b"third")
+        await user.rename(top, b"deep", top, b"moved")
+        killed = restorer(first)
+        await killed.begin(source, int(ROOT_INO), b"from")
+        for _ in range(steps):
+            assert await killed.step()
+        cursor = tree_copy.msgspec.msgpack.encode(killed.cursor)
+        for _ in range(unsaved):
+            await killed.step()
+        await first.close()
+        resumed = restorer(second)
+        await resumed.resume(cursor)
+        while await resumed.step():
+            pass
+        assert await picture(user, "/from") == before
+
+    run(scenario, seeds=1)
+
+
+def test_a_restored_name_is_linked_to_its_unchanged_file_outside_the_tree() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        top = await grow(files)
+        source = await snapshot(world, files, "/from/third")
+        await files.unlink(top, b"third")
+        await restorer(files).begin(source, top, b"third")
+        assert (await files.walk("/from/third")).ino == (await files.walk("/from/f3")).ino
+
+    run(scenario, seeds=1)
+
+
+def test_a_user_restores_read_only_directories_and_gains_no_set_id_file() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        home = await files.mkdir(1, b"home", 0o555, uid=5, gid=5)
+        for name, owner in ((b"mine", 5), (b"theirs", 6)):
+            await files.mknod(home.ino, name, 0o6755, uid=owner, gid=owner)
+        source = await snapshot(world, files, "/home")
+        for name in (b"mine", b"theirs"):
+            await files.unlink(home.ino, name)
+        one = restorer(files, Caller(5, 5))
+        await one.begin(source, int(ROOT_INO), b"home")
+        while await one.step():
+            pass
+        found = [await files.walk(f"/home/{name}") for name in ("", "mine", "theirs")]
+        assert [(stat.S_IMODE(a.mode), a.uid) for a in found] == [
+            (0o555, 5),
+            (0o6755, 5),
+            (0o755, 5),
+        ]
+
+    run(scenario, seeds=1)
+
+
+def test_a_restore_sets_flags_again_and_names_a_protected_file_in_its_way() -> None:
+    paths = ("/from/f6", "/from/f3", "/from/deep")
+
+    async def restore(files: Files, source: int) -> None:
+        one = restorer(files)
+        await one.begin(source, int(ROOT_INO), b"from")
+        while await one.step():
+            pass
+
+    async def set_immutable(files: Files, *, on: bool) -> None:
+        for path in paths:
+            await files.retention.set_flags((await files.walk(path)).ino, immutable=on)
+
+    async def scenario(world: World) -> None:
+        world.map = tree_copy.msgspec.structs.replace(world.map, level=4)
+        world.shared.level = 4
+        files = await world.client("a")
+        top = await grow(files)
+        await set_immutable(files, on=True)
+        before, source = await picture(files, "/from"), await snapshot(world, files, "/from")
+        await set_immutable(files, on=False)
+        await whole_entries.WholeEntries(files, None).remove(1, b"from", await files.getattr(top))
+        for _ in range(2):  # the second finds them protected, and as they should be
+            await restore(files, source)
+            assert await picture(files, "/from") == before
+            assert all(whole_entries.flagged(attr) for attr in [await files.walk(p) for p in paths])
+        await set_immutable(files, on=False)
+        await files.write_file("/from/f3", b"changed")
+        await set_immutable(files, on=True)
+        with pytest.raises(tree_copy.FsError, match=r"/from/(f3|third): .*chattr -i"):
+            await restore(files, source)
+        assert not [name for name in await picture(files, "/from") if PARTIAL.decode() in name]
+
+    run(scenario, seeds=1)

@@ -1,0 +1,318 @@
+"""Puts entries of the trash back where they were, through a mount, as root.
+
+A file gets its own inode back, so everything about it is as it was. A directory is created anew: it
+stays root's, with mode 000, until it is filled, and only then gets its quota and attributes. That
+keeps others out meanwhile, and marks it as unfinished for a run that follows a killed one. Entries
+of directories leave the trash last, and only if no other entry needs them for its path.
+
+There are two walks. The first creates directories and restores the last name of each file. The
+second adds the other hard links and finishes the directories.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from cfs.cli.ask import label_of
+from cfs.cli.asked_mount import AskedMount
+from cfs.cli.mounted import Place
+from cfs.cli.recreated import admits_more, copy_attributes, create_directory, open_directory
+from cfs.cli.trash_entries import Entry, all_entries, purge, removed_in
+from cfs.core.errors import NotFound, Refused
+from cfs.fs.gate.orders import Order
+
+POLL_S = 0.1
+_SCRATCH = ".cfs-taking-over-"
+"""Temporary names of restores and clones (`cfs.fs.client.tree_copy`): nobody wants them back."""
+
+_Names = tuple[str, ...]
+"""A path from the root of the file system."""
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What came of an undelete."""
+
+    restored: int = 0
+    left: int = 0
+    """Files that stay in the trash because their name is taken."""
+    failures: dict[str, str] = field(default_factory=dict)
+    """The reason for each path that could not be restored."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Directory:
+    """An open directory on the way down."""
+
+    names: _Names
+    descriptor: int
+
+
+def undelete_at(place: Place) -> Outcome:
+    """Restore the newest entry of each path at and below a place. Raises NotFound, Refused."""
+    entries = _single_file(place) or all_entries(place.root)
+    return _Undelete(place, entries).run()
+
+
+def _single_file(place: Place) -> list[Entry]:
+    """Return the entry of a lone file whose directory still exists, without reading all others."""
+    try:
+        found = removed_in(place.root, place.path.parent.stat().st_ino)
+    except OSError:
+        return []
+    same = [one for one in found if one.path == place.inside]
+    last = max(same, key=lambda one: one.removed_ns, default=None)
+    return [] if last is None or last.is_directory or last.is_note else [last]
+
+
+class _Undelete:
+    """One run."""
+
+    def __init__(self, place: Place, entries: list[Entry]) -> None:
+        self._root = place.root
+        self._entries = entries
+        self._by_ino = {one.ino: one for one in entries}
+        self._plan = self._choose(place.inside)
+        self._outcome = Outcome()
+        self._way: list[_Directory] = []
+        self._done: set[int] = set()
+        """Entries that are restored, by inode."""
+        self._spent: list[Entry] = []
+        """Those of them that the trash still holds."""
+        self._copies: dict[int, tuple[Path, int]] = {}
+        """Path and inode of the copy of each file that could not be linked."""
+        self._exposed: dict[int, str] = {}
+        """For each removed directory that was checked: see `_exposure`."""
+
+    def run(self) -> Outcome:
+        order = sorted(self._plan)
+        self._walk((n for n in order if not self._plan[n].is_note), finish=False)
+        again = (n for n in order if self._plan[n].is_note or self._plan[n].is_directory)
+        self._walk(again, finish=True)
+        self._purge()
+        return self._outcome
+
+    def _choose(self, inside: str) -> dict[_Names, Entry]:
+        """Pick the newest entry of each path, and the removed directories above the top."""
+        top = _names(inside)
+        plan = {
+            names: one  # they come oldest first
+            for one in self._entries
+            if one.path.startswith("/")
+            and (names := _names(one.path))[: len(top)] == top
+            and not any(name.startswith(_SCRATCH) for name in names[len(top) :])
+        }
+        for one in self._entries:
+            if one.is_directory and inside.startswith(one.path + "/") and self._was_begun(one):
+                plan[_names(one.path)] = one
+        if not plan:
+            raise NotFound(f"{inside} is not in the trash; see 'cfs trash list', or a snapshot")
+        above = plan.get(top)
+        while above is not None and (above := self._by_ino.get(above.parent)) is not None:
+            plan[_names(above.path)] = above
+        return plan
+
+    def _was_begun(self, entry: Entry) -> bool:
+        """Tell whether a killed run has left an unfinished directory at the path of an entry."""
+        try:
+            return _is_unfinished(self._root.joinpath(*_names(entry.path)), entry)
+        except OSError:
+            return False
+
+    # --- walking
+
+    def _walk(self, order: Iterable[_Names], *, finish: bool) -> None:
+        self._way = [_Directory((), open_directory(self._root))]
+        try:
+            for names in order:
+                while names[: len(self._way[-1].names)] != self._way[-1].names:
+                    self._leave(finish=finish)
+                self._visit(names, finish=finish)
+            while self._way:
+                self._leave(finish=finish)
+        finally:
+            for directory in self._way:
+                os.close(directory.descriptor)
+
+    def _visit(self, names: _Names, *, finish: bool) -> None:
+        entry = self._plan[names]
+        try:
+            while len(self._way) < len(names):
+                self._enter(names[: len(self._way)])
+            if exposed := self._exposure(entry.parent):
+                self._outcome.failures[exposed] = (
+                    "the directory there now is open to more users than the removed one; "
+                    "move it away and undelete again"
+                )
+            elif not entry.is_directory:
+                self._file(entry, names[-1])
+            elif finish:
+                self._enter(names)
+            else:
+                self._directory(names)
+        except (FileExistsError, NotADirectoryError):
+            self._outcome.left += not entry.is_directory
+        except (OSError, Refused) as error:
+            self._fail(entry, error)
+
+    def _enter(self, names: _Names) -> None:
+        self._way.append(_Directory(names, open_directory(names[-1], self._way[-1].descriptor)))
+
+    def _leave(self, *, finish: bool) -> None:
+        directory = self._way.pop()
+        entry = self._plan.get(directory.names)
+        try:
+            if finish and entry is not None and entry.is_directory:
+                self._finish(entry, directory)
+        finally:
+            os.close(directory.descriptor)
+
+    def _exposure(self, parent: int) -> str:
+        """Return the path of a removed directory above an entry whose successor is more open."""
+        chain: list[Entry] = []
+        while parent not in self._exposed and (above := self._by_ino.get(parent)) is not None:
+            chain.append(above)
+            parent = above.parent
+        exposed = self._exposed.get(parent, "")
+        for former in reversed(chain):
+            now = self._way[len(_names(former.path))]
+            planned = self._plan.get(now.names)
+            if planned is not None and _is_unfinished(now.descriptor, planned):
+                wider = planned is not former and admits_more(planned.held, former.held)
+            else:
+                wider = admits_more(now.descriptor, former.held)
+            exposed = self._exposed[former.ino] = exposed or (former.path if wider else "")
+        return exposed
+
+    def _fail(self, entry: Entry, error: OSError | Refused) -> None:
+        reason = error.strerror if isinstance(error, OSError) else None
+        self._outcome.failures.setdefault(entry.path, reason or str(error))
+
+    # --- directories
+
+    def _directory(self, names: _Names) -> None:
+        try:
+            created = create_directory(names[-1], self._way[-1].descriptor, 0)
+        except FileExistsError:
+            self._enter(names)
+        else:
+            self._way.append(_Directory(names, created))
+
+    def _finish(self, entry: Entry, directory: _Directory) -> None:
+        try:
+            if _is_unfinished(directory.descriptor, entry):
+                try:
+                    if entry.had_quota:  # only the cluster can move a quota
+                        self._restore_by_order(entry, directory, "")
+                finally:
+                    copy_attributes(entry.held, directory.descriptor)
+                self._outcome.restored += 1
+        except (OSError, Refused) as error:
+            self._fail(entry, error)
+        else:
+            self._done.add(entry.ino)
+            self._spent.append(entry)
+
+    # --- files
+
+    def _file(self, entry: Entry, name: str) -> None:
+        directory = self._way[-1]
+        if (there := _inode(name, directory)) is not None:
+            if there != entry.file:
+                raise FileExistsError
+            self._spent.append(entry)  # a killed run has linked it
+        elif entry.file in self._copies:
+            self._link_to_copy(entry, name)
+            self._spent.append(entry)
+        else:
+            self._move_out(entry, name)
+        self._done.add(entry.ino)
+        self._outcome.restored += there is None
+
+    def _move_out(self, entry: Entry, name: str) -> None:
+        directory = self._way[-1]
+        if entry.is_note and entry.held.lstat().st_ino != entry.file:
+            self._done.add(entry.ino)
+            self._spent.append(entry)
+            raise Refused("the file of this hard link was replaced or purged; try a snapshot")
+        last = self._by_ino.get(entry.file)
+        if entry.is_note and last is not None and last.ino not in self._done:
+            # The file is about to leave the trash, which would forget its last name.
+            inode = os.fstat(directory.descriptor).st_ino
+            order = b"%d %s" % (inode, os.fsencode(last.held.name))
+            os.setxattr(last.held.parent, "user.cfs.note", order)
+            del self._by_ino[last.ino]
+        try:
+            os.rename(entry.held, name, dst_dir_fd=directory.descriptor)  # it never replaces
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            # The file counts for another quota tree, and its shard cannot be told otherwise.
+            self._restore_by_order(entry, directory, name)
+            copy = self._root.joinpath(*directory.names, name)
+            self._copies[entry.file] = copy, _inode(name, directory) or 0
+            self._spent.append(entry)
+
+    def _link_to_copy(self, entry: Entry, name: str) -> None:
+        path, ino = self._copies[entry.file]
+        copy = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+        try:
+            if os.fstat(copy).st_ino != ino:
+                raise Refused(f"its other name, {path}, was replaced meanwhile; undelete again")
+            os.link(f"/proc/self/fd/{copy}", name, dst_dir_fd=self._way[-1].descriptor)
+        finally:
+            os.close(copy)
+
+    def _restore_by_order(self, entry: Entry, directory: _Directory, name: str) -> None:
+        """Have the mount restore an entry as it would from a snapshot. Raises Refused."""
+        mount = AskedMount(self._root.joinpath(*directory.names), directory.descriptor)
+        source = os.fsencode(entry.held.relative_to(self._root))
+        order = Order(
+            source=source, name=os.fsencode(name), path=label_of(entry.path), restore=True
+        )
+        number = mount.ask(order)["id"]
+        while number and (job := mount.ask(Order(job=number)))["state"] != "done":
+            if job["state"] != "running":
+                if job["state"] == "failed":
+                    mount.ask(Order(job=number, action="cancel"))
+                raise Refused(f"job {number} is {job['state']}: {job['last_error']}")
+            time.sleep(POLL_S)
+
+    def _purge(self) -> None:
+        """Purge restored entries, except those that remaining ones need as parent or as file."""
+        needed: Counter[int] = Counter()
+        for one in self._entries:
+            needed[one.parent] += 1
+            needed[one.file] += one.is_note and one.ino not in self._done
+        spent = {one.ino for one in self._spent}
+        purged: list[Entry] = []
+        for one in sorted(self._entries, key=lambda one: -one.path.count("/")):
+            if one.ino in self._done and not needed[one.ino]:
+                needed[one.parent] -= 1
+                purged += [one] * (one.ino in spent)
+        purge(purged)
+
+
+def _names(path: str) -> _Names:
+    return tuple(name for name in path.split("/") if name)
+
+
+def _inode(name: str, directory: _Directory) -> int | None:
+    try:
+        return os.lstat(name, dir_fd=directory.descriptor).st_ino
+    except FileNotFoundError:
+        return None
+
+
+def _is_unfinished(directory: int | Path, entry: Entry) -> bool:
+    """Tell whether a directory was created for an entry and still lacks its attributes."""
+    found = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
+    if found.st_mode & 0o777 or not entry.is_directory:
+        return False
+    return found.st_uid in {os.geteuid(), entry.held.lstat().st_uid}

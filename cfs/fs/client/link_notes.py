@@ -1,0 +1,53 @@
+"""Link notes: how the trash keeps a removed name of a file that has other names.
+
+A shard moves an inode to the trash only when its last name goes. For any other name the client
+creates a symbolic link in the same directory and removes it at once. That link is the note:
+
+    name     `.cfs-removed-link-SESSION-TIME`
+    target   `cfs-removed-link/INODE/PARENT/REMOVED_NS/NAME`, the numbers in hexadecimal
+    rdev     `MARK`
+
+Shards treat a note like any other entry of the trash, so it works at every feature level, expires
+on time and reaches a secondary site. No system call creates a symbolic link with a device number:
+users cannot forge a note in order to be given a link to somebody else's file. A note does not keep
+its file alive.
+"""
+
+from __future__ import annotations
+
+import re
+import stat
+from typing import NamedTuple
+
+from cfs.core.api.attr import Attr
+
+MODE = stat.S_IFLNK | 0o777
+MARK = 1
+_TARGET = re.compile(rb"cfs-removed-link" + rb"/([0-9a-f]{1,16})" * 3 + rb"/([^/]+)")
+
+
+class RemovedLink(NamedTuple):
+    """The content of a note."""
+
+    ino: int
+    parent: int
+    removed_ns: int
+    """0: when the note itself was removed."""
+    name: bytes
+
+    def target(self) -> bytes:
+        """Return the target of the symbolic link."""
+        return b"cfs-removed-link/%x/%x/%x/%s" % self
+
+
+def temporary_name(session: int, now_ns: int) -> bytes:
+    """Return the name under which a note is created."""
+    return b".cfs-removed-link-%x-%x" % (session, now_ns)
+
+
+def read(attr: Attr) -> RemovedLink | None:
+    """Return the content of a note, or None if the inode is not one."""
+    found = _TARGET.fullmatch(attr.target) if attr.rdev == MARK else None
+    if found is None:
+        return None
+    return RemovedLink(int(found[1], 16), int(found[2], 16), int(found[3], 16), found[4])

@@ -1,0 +1,132 @@
+"""Seeded random trees with every attribute that a restore has to bring back, and damage to them."""
+
+import hashlib
+import os
+import shutil
+import stat
+import struct
+
+from tests.system.cluster import run
+
+BLOCK = 4096
+OWNERS = (0, 51001, 51002)
+ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
+NOBODY = 0xFFFFFFFF
+
+
+def grow(top, chance, count):
+    """Create `count` entries below a new directory, some of which are hard links to others."""
+    top.mkdir()
+    directories, files = [top], []
+    for number in range(count):
+        name = chance.choice(("n", "two words ", "ü", os.fsdecode(b"\xff"), ".")) + str(number)
+        path = chance.choice(directories) / name
+        kind = chance.choice("dddfffsslllpcy")
+        if kind == "d":
+            path.mkdir()
+            directories.append(path)
+        elif kind == "l" and files:
+            os.link(chance.choice(files), path, follow_symlinks=False)
+        else:
+            _create(path, kind, chance)
+            files.append(path)
+    for path in (*files, *directories):
+        decorate(path, chance)
+
+
+def _create(path, kind, chance):
+    if kind == "p":
+        os.mkfifo(path)
+    elif kind == "c":
+        os.mknod(path, stat.S_IFCHR, os.makedev(240, chance.randrange(200)))
+    elif kind == "y":
+        path.symlink_to(f"../nowhere{chance.randrange(9)}")
+    elif kind == "s":
+        with path.open("wb") as file:
+            blocks = chance.choice((8, 600))
+            for block in chance.sample(range(blocks), 3):
+                os.pwrite(file.fileno(), chance.randbytes(BLOCK), block * BLOCK)
+            file.truncate(blocks * BLOCK)
+    else:
+        path.write_bytes(chance.randbytes(chance.choice((0, 10, 20_000, 150_000))))
+
+
+def decorate(path, chance):
+    """Give an entry a random owner, mode, ACLs, extended attributes and times."""
+    mode = path.lstat().st_mode
+    os.lchown(path, chance.choice(OWNERS), chance.choice(OWNERS))
+    if chance.random() < 0.3:
+        os.setxattr(path, "trusted.t", chance.randbytes(5), follow_symlinks=False)
+    if not stat.S_ISLNK(mode):
+        path.chmod(chance.randrange(0o10000))
+        if chance.random() < 0.4:
+            os.setxattr(path, ACCESS, _acl(chance))
+    if stat.S_ISDIR(mode) and chance.random() < 0.4:
+        os.setxattr(path, DEFAULT, _acl(chance))
+    if (stat.S_ISDIR(mode) or stat.S_ISREG(mode)) and chance.random() < 0.5:
+        os.setxattr(path, f"user.{chance.randrange(3)}", chance.randbytes(chance.choice((0, 3000))))
+    os.utime(path, ns=(0, chance.randrange(1 << 60)), follow_symlinks=False)
+
+
+def _acl(chance):
+    """Encode an ACL with a named user and a named group, as the kernel takes it."""
+    entries = ((1, NOBODY), (2, 51003), (4, NOBODY), (8, 51004), (16, NOBODY), (32, NOBODY))
+    packed = (struct.pack("<HHI", tag, chance.randrange(8), who) for tag, who in entries)
+    return struct.pack("<I", 2) + b"".join(packed)
+
+
+def damage(top, chance, count):
+    """Make `count` random changes below a directory."""
+    for number in range(count):
+        paths = sorted(top.rglob("*"))
+        if not paths:
+            return
+        path = chance.choice(paths)
+        mode = path.lstat().st_mode
+        directories = [p for p in paths if stat.S_ISDIR(p.lstat().st_mode)]
+        new = chance.choice([top, *(d for d in directories if not d.is_relative_to(path))])
+        new /= f"new{number}"
+        what = chance.choice(("remove", "retype", "move", "decorate", "write", "link", "create"))
+        if what in {"remove", "retype"}:
+            (shutil.rmtree if stat.S_ISDIR(mode) else os.unlink)(path)
+            if what == "retype":
+                (path.touch if stat.S_ISDIR(mode) else path.mkdir)()
+        elif what == "move":
+            path.rename(new)
+        elif what == "write" and stat.S_ISREG(mode):
+            with path.open("r+b") as file:
+                os.pwrite(file.fileno(), chance.randbytes(9000), chance.randrange(40_000))
+        elif what == "link" and not stat.S_ISDIR(mode):
+            os.link(path, new, follow_symlinks=False)
+        elif what == "create":
+            _create(new, "f", chance)
+        else:
+            decorate(path, chance)
+
+
+def describe(top, *, directory_times=True):
+    """Return everything about a tree, its top included, that a restore has to bring back."""
+    run("sync", "--file-system", top)
+    seen, first_names = {}, {}
+    for path in (top, *sorted(top.rglob("*"))):
+        found, inside = path.lstat(), str(path.relative_to(top))
+        names = os.listxattr(path, follow_symlinks=False)
+        timed = directory_times or not stat.S_ISDIR(found.st_mode)
+        seen[inside] = {
+            "mode": oct(found.st_mode), "owner": (found.st_uid, found.st_gid),
+            "size": found.st_size, "links": found.st_nlink, "device": found.st_rdev,
+            "mtime": found.st_mtime_ns if timed else None,
+            "xattrs": {name: os.getxattr(path, name, follow_symlinks=False) for name in names},
+            "first name": first_names.setdefault(found.st_ino, inside),
+            "content": _content(path, found),
+        }  # fmt: skip
+    return seen
+
+
+def _content(path, found):
+    if not stat.S_ISREG(found.st_mode):
+        return os.readlink(path) if stat.S_ISLNK(found.st_mode) else None  # noqa: PTH115
+    with path.open("rb", buffering=0) as file:
+        digest = hashlib.sha256(file.read()).hexdigest()
+        offsets = range(0, found.st_size, BLOCK)
+        return digest, [at for at in offsets if os.lseek(file.fileno(), at, os.SEEK_HOLE) != at]
