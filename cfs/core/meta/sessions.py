@@ -6,7 +6,7 @@ flush that a recall waits for must not queue behind an operation that waits for 
 client sends independent operations side by side. A retryable refusal (a lock, a lease still held)
 is no answer: it is not recorded, the number stays open, and what follows in the same request is
 refused alike. In a *chained* request everything behind the first refusal that is an answer is
-refused with EIO: it was issued on the understanding that all before it succeeds. Expiry takes the
+refused with EIO (`SKIPPED`), and the client decides which of these to send again. Expiry takes the
 WRITE leases and file locks and refuses operations until the session opens again; numbers and
 answers stay, so that a client that returns repeats what it does not know the fate of.
 """
@@ -50,6 +50,8 @@ ANSWERS_MAX = 1 << 14
 """Answers kept a session; a client that never says what it has seen loses the oldest."""
 
 ANSWER = Codec(OpResult)
+SKIPPED = FsError(errno.EIO, "an operation before it failed").to_wire()
+"""The error of an operation in a chained request that was not attempted, so had no effect."""
 
 
 def find(kv: Reader, session: int) -> Session | None:
@@ -83,7 +85,7 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
             broken = broken or kept.error is not None
             continue
         if broken and command.chained:
-            result = OpResult(error=FsError(errno.EIO, "an operation before it failed").to_wire())
+            result = OpResult(error=SKIPPED)
             draft.put(keys.answer(command.session, seq), ANSWER.encode(result, draft.state.epoch))
             draft.commit(changed=False)
             results.append(result)

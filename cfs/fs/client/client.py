@@ -21,6 +21,7 @@ from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.space import Space
+from cfs.fs.client.buffers.unlinked import Unlinked
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
 from cfs.fs.client.inodes.cache import Cache
@@ -105,6 +106,7 @@ class Client:
             fences=self.fences, buffer=self.buffer, landing=self.landing, space=self.space,
             uploads=uploader, router=self.router, limits=self.limits,
         )  # fmt: skip
+        self.unlinked = Unlinked(self.cache, self.ownership, self.writeback)
         self.xattr_names = XattrNames(self.session, self.fences, self.cache)
         self.delegations = Delegations(
             session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
@@ -117,7 +119,7 @@ class Client:
             session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
             ownership=self.ownership, writeback=self.writeback, queue=self.queue,
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
-            clock=clock,
+            clock=clock, unlinked=self.unlinked,
         )  # fmt: skip
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(

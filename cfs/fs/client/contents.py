@@ -30,6 +30,7 @@ from cfs.fs.client.numbers import PAST, refuse
 from cfs.fs.client.past import PastFile
 from cfs.fs.client.reader import Reader
 from cfs.fs.client.retention import Protections
+from cfs.net.tasks import try_start
 
 WAY_PAUSE_S = 0.02
 WAY_PAUSE_S_MAX = 0.3
@@ -81,8 +82,8 @@ class Contents:
                 lease = Lease.READ | Lease.OPEN
                 _, attr = await self._reader.layout(file, 0, client.limits.layout, lease)
             attr = attr or await self._names.getattr(ino)
-            if not attr.nlink and not file.pinned:
-                await client.pin(ino, client.deadline())  # no recall will say that it goes
+            if self._needs_pin(file, attr):
+                await client.pin(ino, client.deadline())
             _check_open(attr, flags, caller)
             if attr.protection is not None and access.wanted(flags) & access.WRITE:
                 protection.check_open(await self._retention.clear_expired(attr), flags)
@@ -105,10 +106,34 @@ class Contents:
         if attr.protection is not None and access.wanted(flags) & access.WRITE:
             return None
         file = client.ownership.file(ino)
-        if not attr.nlink and not file.pinned:
+        if self._needs_pin(file, attr):
             return None
         file.opens += 1
         return self.handles.open(file, flags)
+
+    def _needs_pin(self, file: File, attr: Attr) -> bool:
+        """Return whether an open file could be reclaimed without a recall reaching this client."""
+        client, inode = self.client, file.inode
+        leased = client.cache.leased(inode) and inode.recall is None
+        safe = leased and attr.nlink > 0 and not client.unlinked.is_expected(file.ino)
+        return not safe and not file.pinned
+
+    async def keep(self, ino: int, seconds: float) -> None:
+        """Keep a file from being reclaimed for some seconds from now. Raises ENOENT."""
+        client = self.client
+        file = client.ownership.file(ino)
+        file.opens += 1
+        try:
+            await client.pin(ino, client.deadline())
+        except BaseException:
+            self._locks.closed(file)
+            raise
+
+        async def release() -> None:
+            await trio.sleep(seconds)
+            self._locks.closed(file)
+
+        try_start(client.nursery, release)
 
     async def _open_past(self, ino: int, flags: int, caller: Caller | None) -> int:
         access.check(await self._names.getattr(ino), caller, access.wanted(flags))
@@ -128,6 +153,8 @@ class Contents:
                     parent, name, mode, uid=uid, gid=gid, opened=True, umask=umask, caller=caller
                 )
             except FsError as error:
+                if error.errno == errno.ESTALE:
+                    continue  # another client removed it before it was open
                 if error.errno != errno.EEXIST or flags & os.O_EXCL:
                     raise
             else:

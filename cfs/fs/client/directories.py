@@ -72,7 +72,8 @@ class Directories:
         """Return when every change made in the directory is durable. Raises EIO after a loss."""
         client, ino = self.client, self._directories[handle].ino
         await client.queue.passed(ino, client.deadline())
-        error = client.delegations.failed.pop(ino, None)
+        refused = client.delegations.unsynced.pop(ino, None)
+        error = client.delegations.failed.pop(ino, refused)
         if error is not None:
             raise error
 

@@ -116,7 +116,7 @@ class Files:
         self._contents = contents
         self.open, self.try_open = contents.open, contents.try_open
         self.create_file, self.try_create_file = contents.create_file, contents.try_create_file
-        self.create_unnamed = contents.create_unnamed
+        self.create_unnamed, self.keep = contents.create_unnamed, contents.keep
         self.release, self.try_release = contents.release, contents.try_release
         self.flush, self.try_flush = contents.flush, contents.try_flush
         self.fsync, self.try_fsync = contents.fsync, contents.try_fsync

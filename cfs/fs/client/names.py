@@ -15,8 +15,10 @@ looking names up, opening and listing are checked here, on attributes held under
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import stat
+from collections.abc import AsyncIterator
 
 import structlog
 from msgspec.structs import replace
@@ -284,9 +286,20 @@ class Names:
             if opened:
                 file.opens += 1
         if opened and inode is None:
-            await client.pin(attr.ino, client.deadline())
+            await self._pin_new(file)
         client.ownership.settle(file)
         return attr, file
+
+    async def _pin_new(self, file: File) -> None:
+        """Pin a file that was just created and opened. Raises ESTALE: it is already reclaimed."""
+        try:
+            await self.client.pin(file.ino, self.client.deadline())
+        except BaseException as error:
+            file.opens -= 1
+            self.client.ownership.settle(file)
+            if is_gone(error):
+                raise FsError(errno.ESTALE, "the new file was removed at once") from error
+            raise
 
     def try_create(
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
@@ -408,10 +421,10 @@ class Names:
         await self.client.session.ensure(shard_of(Ino(parent)), self.client.deadline())
         linked = await self._linked(parent, name) if self._has_trash(parent) else 0
         if not await self.client.local.unlink(op, self.client.deadline()):
-            await self._pin_if_open(parent, name)
-            gone = await self._remove(op)
+            async with self._unlinking(parent, name):
+                gone = await self._remove(op)
             if gone is not None:
-                self._discard_if_gone(gone)
+                await self._unlinked(gone)
                 linked = gone.ino if gone.nlink and self._has_trash(parent) else 0
         if linked:
             try:
@@ -509,15 +522,23 @@ class Names:
         if moved is None:
             raise FsError(errno.ENOENT)
         await client.commit(moved)
-        replaced = await self._pin_if_open(new_parent, new_name)
-        if flags & RENAME_EXCHANGE and replaced is not None:
-            await client.commit(replaced)
+        async with self._unlinking(new_parent, new_name) as replaced:
+            if flags & RENAME_EXCHANGE and replaced is not None:
+                await client.commit(replaced)
+            gone = await self._move(op, moved)
+        for attr in gone:
+            await self._unlinked(attr)
+
+    async def _move(self, op: meta.Rename, moved: int) -> tuple[Attr, ...]:
+        """Have the shard rename inode `moved`; return the replaced inode, if the shard names it."""
+        client, flags = self.client, op.flags
+        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         shard = shard_of(Ino(new_parent))
         with client.fences.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:
                 client.abandoned(op)
-                return
+                return ()
             for attr in result.attrs:
                 client.cache.learn_change(attr, token)
             attr = result.attrs[0]
@@ -533,8 +554,7 @@ class Names:
             else:
                 client.cache.unlearn_name(parent, name)
                 client.cache.unlearn_name(new_parent, new_name)
-        for attr in result.attrs[3:]:
-            self._discard_if_gone(attr)
+        return result.attrs[3:]
 
     def try_rename(
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
@@ -558,22 +578,41 @@ class Names:
                 raise
             return None
 
-    async def _pin_if_open(self, parent: int, name: bytes) -> int | None:
-        """Pin what a name that goes leads to, if it is open here; give its inode.
+    @contextlib.asynccontextmanager
+    async def _unlinking(self, parent: int, name: bytes) -> AsyncIterator[int | None]:
+        """Prepare the inode behind a name that the shard is about to remove; yield its number.
 
-        If it stays, under other names or in the trash, its bytes go before the name does.
+        It is pinned if it is open here, or opened before the block ends. If it stays, under other
+        names or in the trash, its dirty data is committed first.
         """
         client = self.client
         ino = await self._find(parent, name)
-        file = client.inodes.file(ino or 0)
-        if file is not None and file.opens and not file.pinned:
-            await client.pin(file.ino, client.deadline())
-        if ino is not None and (self._has_trash(parent) or client.inodes[ino].linked):
-            await client.commit(ino)
-        return ino
+        if ino is None:
+            yield None
+            return
+        with client.unlinked.expecting(ino):
+            await self._pin_if_open(ino)
+            if self._has_trash(parent) or client.inodes[ino].linked:
+                await client.commit(ino)
+            yield ino
 
-    def _discard_if_gone(self, attr: Attr) -> None:
-        """Nobody can read an inode without a name that is not open: its bytes need no commit."""
+    async def _pin_if_open(self, ino: int) -> None:
+        file = self.client.inodes.file(ino)
+        if file is not None and file.opens and not file.pinned:
+            try:
+                await self.client.pin(ino, self.client.deadline())
+            except FsError as error:  # an open that is still under way meets the same error
+                if not is_gone(error):
+                    raise
+
+    async def _unlinked(self, attr: Attr) -> None:
+        """Deal with a file that the shard has taken a name from, if that was its last."""
         file = self.client.inodes.file(attr.ino)
-        if attr.nlink == 0 and file is not None and not file.opens:
-            self.client.writeback.cut(file.discard())
+        if attr.nlink == 0 and file is not None:
+            self.client.unlinked.removed(file)
+            await self._pin_if_open(attr.ino)  # the name may have led to another file before
+
+
+def is_gone(error: BaseException) -> bool:
+    """Return whether an error says that an inode or a name does not exist."""
+    return isinstance(error, FsError) and error.errno == errno.ENOENT

@@ -16,13 +16,17 @@ beyond it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+
+from cfs.fs.client.buffers.unlinked import Unlinked
 
 
 class Inodes:
     """Kernel-side state, by inode number."""
 
-    __slots__ = ("_counts", "_kept", "_readers", "_root", "ends", "tainted", "writes_back")
+    __slots__ = (
+        "_counts", "_kept", "_readers", "_root", "ends", "on_forget", "tainted", "writes_back",
+    )  # fmt: skip
 
     def __init__(self, root: int = 1) -> None:
         self._root = root
@@ -35,6 +39,12 @@ class Inodes:
         """The one thread that has read those pages, by inode; 0: several, or who is not known."""
         self.writes_back = False
         """The kernel writes back by itself, and believes nobody else about sizes."""
+        self.on_forget: Callable[[int], None] = lambda _ino: None
+        """Called with each inode that the kernel no longer refers to."""
+
+    def report_to(self, unlinked: Unlinked) -> None:
+        """Let a client know which of its unlinked files the kernel still refers to."""
+        unlinked.referenced, self.on_forget = self.known, unlinked.forgotten
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -55,6 +65,7 @@ class Inodes:
                 self.tainted.discard(ino)
                 self.ends.pop(ino, None)
                 self._readers.pop(ino, None)
+                self.on_forget(ino)
 
     def ended(self, ino: int, end: int, reader: int = 0) -> None:
         """Note that the kernel has a page that is filled up with zeroes from `end` on."""

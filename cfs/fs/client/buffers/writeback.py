@@ -150,7 +150,7 @@ class Writeback:
             if not file.inode.modes & Lease.WRITE:
                 if for_recall:
                     return
-                await self._ownership.acquire(file, deadline)
+                await self._acquire(file, deadline)
                 continue
             try:
                 async with file.flush_lock:
@@ -163,6 +163,15 @@ class Writeback:
                 if not synced or trio.current_time() + RETRY_S > deadline:
                     raise
                 await trio.sleep(RETRY_S)  # it was accepted: garbage is being freed for it
+
+    async def _acquire(self, file: File, deadline: float) -> None:
+        """Take the WRITE lease again for a flush; the data of a reclaimed inode is dropped."""
+        try:
+            await self._ownership.acquire(file, deadline)
+        except FsError as error:
+            if error.errno == errno.ENOENT:
+                self._judge(file, error)
+            raise
 
     async def flush_held(
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,

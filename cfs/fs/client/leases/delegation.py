@@ -51,7 +51,9 @@ class Delegations:
         ownership: Ownership, limits: Limits, tell_kernel: Callable[[int], None],
     ) -> None:  # fmt: skip
         self.failed: dict[int, FsError] = {}
-        """By directory, a loss that the next operation there reports."""
+        """By directory, a loss with the session, which the next operation there reports."""
+        self.unsynced: dict[int, FsError] = {}
+        """By directory, a single refused operation, which only the next fsync reports."""
         self._session = session
         self._leases = leases
         self._fences = fences
@@ -207,13 +209,13 @@ class Delegations:
             file.base_version = attr.data_version
             if file.flushing is None or not file.in_line:  # else `committed` has yet to look at it
                 file.base_size = attr.size
-        if not attr.nlink and (file is None or not file.opens):
+        if not attr.nlink and (file is None or not (file.opens or file.dirty)):
             self._cache.forget(ino)
             self._kept.pop(ino, None)
             if file is not None:
                 self._ownership.settle(file)
 
-    def lost(self, ino: int, error: FsError) -> None:
+    def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """See `Keeper.lost`."""
         self._ownership.losses.add(ino)
         inode = self._inodes[ino]
@@ -222,9 +224,10 @@ class Delegations:
         if file is not None:
             file.fail(error)
         else:
-            self.failed[ino] = error
-            if len(self.failed) > FAILED_MAX:
-                del self.failed[next(iter(self.failed))]
+            reports = self.failed if expired else self.unsynced
+            reports[ino] = error
+            if len(reports) > FAILED_MAX:
+                del reports[next(iter(reports))]
         if inode.modes & Lease.WRITE:
             self._leases.release(ino)
         self._cache.forget(ino)

@@ -29,6 +29,7 @@ from cfs.core.meta.links import NLINK_MAX
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
+from cfs.fs.client.buffers.unlinked import Unlinked
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX, Inode
@@ -54,7 +55,7 @@ class LocalChanges:
     def __init__(
         self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
         ownership: Ownership, writeback: Writeback, queue: Queue, delegations: Delegations,
-        quotas: Quotas, clock: WallClock, xattr_names: XattrNames,
+        quotas: Quotas, clock: WallClock, xattr_names: XattrNames, unlinked: Unlinked,
     ) -> None:  # fmt: skip
         self._session = session
         self._leases = leases
@@ -68,6 +69,7 @@ class LocalChanges:
         self._xattr_names = xattr_names
         self._quotas = quotas
         self._clock = clock
+        self._unlinked = unlinked
 
     # --- making
 
@@ -512,9 +514,8 @@ class LocalChanges:
     def _drop_link(self, inode: Inode, now: int) -> None:
         attr = known(inode)
         inode.attr = attr = replace(attr, **change.links(attr, now, -1))
-        file = inode.file
-        if not attr.nlink and file is not None and not file.opens:
-            self._writeback.cut(file.discard())  # nobody can read them any more
+        if not attr.nlink and inode.file is not None:
+            self._unlinked.removed(inode.file)
 
 
 def known(inode: Inode) -> Attr:

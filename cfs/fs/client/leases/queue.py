@@ -11,10 +11,10 @@ Order, which is what a crash leaves a prefix of:
 * an operation that goes the synchronous way (`alone`) waits for everything in line, and while it
   is under way nothing that touches the same inodes is put in line.
 
-An operation in line was validated against what nobody else may change, so it cannot fail, unless
-the session expired. The lane sends it again then, and the first that fails takes along what is
-behind it; the caches of all inodes concerned are dropped, and the loss is said: logged, EIO at the
-next operation in a directory, fsync, close.
+An operation in line was validated against what nobody else may change, so it should not fail unless
+the session expired. If it does fail, `lane` decides which others fail with it. The caches of all
+inodes concerned are dropped, each failed operation is logged by name, and fsync and close report
+EIO. After an expired session, so does the next operation in the directory.
 
 No lease keeps a shard from reclaiming an inode without a name; only a pin does. So such an inode
 must be pinned for an operation on it to be put in line, and stays pinned until that is answered.
@@ -37,6 +37,7 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.underway import Touched, Underway
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, Waiting
 
 _LOG = structlog.get_logger()
@@ -51,8 +52,8 @@ class Keeper(Protocol):
         """Take in the attributes of an inode for which nothing is pending any more."""
         ...
 
-    def lost(self, ino: int, error: FsError) -> None:
-        """Forget an inode that an operation which failed concerns."""
+    def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
+        """Forget an inode that a failed operation concerns; `expired`: the session was lost."""
         ...
 
 
@@ -108,8 +109,9 @@ class Queue:
         if failure is not None:
             self.lost_count += 1
             _LOG.error(
-                "operation_lost", operation=type(op).__name__, inos=about, error=str(failure)
-            )
+                "operation_lost", operation=type(op).__name__, inos=about, what=describe(op),
+                error=str(failure),
+            )  # fmt: skip
         attrs = {} if waiting.result is None else {a.ino: a for a in waiting.result.attrs}
         if failure is None:
             for ino, attr in attrs.items():
@@ -122,13 +124,12 @@ class Queue:
                     self.keeper.answered(inode, attr)
             return
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
-        last = (ino for ino in waiting.inos if self._inodes[ino].pending is waiting)
-        for ino in {*last, *about}:
+        for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]
             if inode.pending is waiting:
                 _end(inode)
             inode.made = False
-            self.keeper.lost(ino, error)
+            self.keeper.lost(ino, error, expired=waiting.unleased)
 
     # --- waiting
 
@@ -187,7 +188,8 @@ class Queue:
         """
         about = OPERATIONS[type(op)].about(op)
         if isinstance(op, _FREE):
-            for ino in about:
+            # a lease is kept until the operations that were queued under it are answered
+            for ino in op.inos if isinstance(op, Release) else about:
                 await self.settled(ino, deadline)
             yield
             return

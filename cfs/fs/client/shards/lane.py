@@ -11,10 +11,15 @@ the first before issuing the second. On the data lane nothing overtakes: size an
 are applied in the order they were given. A number, once sent, is repeated until it is answered,
 also when its caller gave up: no number is ever left open.
 
-*Chained* operations are those already shown as done (`queue`): each is right only if all before it
-were. They travel apart from others, and the first that fails takes every chained one behind it
-along, here and at the shard. Those alone may also be *lazy*: sent when a batch is full, when
-somebody waits (`hurry`), or after a moment.
+*Chained* operations are those already reported as done (`queue`). They travel apart from others,
+and the shard skips the rest of a request behind the first one that it refuses. The lane then fails
+the operations that depend on the refused one (`dependencies`) and sends the others again, in order,
+under new numbers. If the session expired in between, all that were queued under the lost leases
+fail together, so that a prefix remains, as after a crash. Only chained operations may be *lazy*:
+sent when a batch is full, when somebody waits (`hurry`), or after a moment.
+
+When a whole request is refused, its operations are repeated one at a time under the same numbers,
+so the refusal reaches only the operation that caused it.
 """
 
 from __future__ import annotations
@@ -41,7 +46,9 @@ from cfs.core.errors import (
     from_wire,
 )
 from cfs.core.meta.operations import OPERATIONS
+from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.shards.dependencies import depends_on, describe
 from cfs.fs.client.shards.shapes import checked
 from cfs.net.tasks import try_start
 
@@ -89,7 +96,7 @@ class Waiting:
 
     __slots__ = (
         "abandoned", "at", "chained", "done", "error", "inos", "op", "result", "size", "told",
-        "withdrawn",
+        "unleased", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -104,9 +111,12 @@ class Waiting:
         self.abandoned = False
         self.withdrawn = False
         """It was never sent, and will not be."""
+        self.unleased = False
+        """The session expired while it was waiting: the leases that it relied on are gone."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
+        """Why it failed without an answer. Set ahead of `settle` when a dependency fails."""
         self.size = OPERATIONS[type(op)].weight(op)
 
     def settle(self) -> None:
@@ -182,6 +192,11 @@ class Lane:
         """Tell whether nothing here was shown as done, or given up: all has its caller waiting."""
         return not any(w.chained or w.abandoned for w in chain(self._unanswered, self._queue))
 
+    def session_expired(self) -> None:
+        """Note that the leases under which the waiting operations were issued are gone."""
+        for waiting in chain(self._unanswered, self._queue):
+            waiting.unleased = True
+
     def hurry(self) -> None:
         """Send what is in line without waiting for more."""
         self._urgent = bool(self._queue)
@@ -238,6 +253,11 @@ class Lane:
         batch: list[Waiting] = []
         size = 0
         while self._queue and len(batch) < self._limits.batch_ops:
+            if self._queue[0].error is not None:
+                if batch:
+                    break
+                self._queue.popleft().settle()  # only now: operations are settled in order
+                continue
             size += self._queue[0].size
             if batch and size > self._limits.batch_bytes:
                 break
@@ -262,6 +282,8 @@ class Lane:
         self._sent_at.pop(0, None)
         while self._queue and not self._numbers.held:
             batch = self._take()
+            if not batch:
+                break
             first, acked = self._numbers.take(len(batch))
             self._sent_at[first] = trio.current_time()
             self._unanswered.update(batch)
@@ -282,55 +304,84 @@ class Lane:
     async def _answer(self, batch: list[Waiting], first: int, acked: int) -> None:
         """Send a batch until all of it is answered; a rest refused for now keeps its numbers."""
         pause_s = PAUSE_MIN_S
-        done = 0
+        done, step = 0, len(batch)
+        skipped: list[Waiting] = []
         while done < len(batch):
-            request = meta.Mutate(
-                shard=self._shard,
-                session=self._session,
-                first_seq=first + done,
-                acked=acked,
-                ops=tuple(w.op for w in batch[done:]),
-                chained=batch[0].chained,
-            )
+            part = batch[done : done + step]
             try:
-                reply = await self._send(request)
+                reply = await self._send_part(part, first + done, acked)
             except CfsError as error:
-                self._fail(batch[done:], error)
-                return
+                if len(part) == 1:
+                    self._fail(part[0], error, batch[done + 1 :])
+                    done += 1
+                step = 1
+                continue
             before = done
-            for waiting, given in zip(batch[done:], reply.results, strict=False):
+            for waiting, given in zip(part, reply.results, strict=False):
                 result = checked(waiting.op, given, self._shard)
                 if result.error is not None and result.error[0] in OPEN_CODES:
                     break
-                waiting.at = reply.at
-                waiting.result = result
-                waiting.settle()
                 done += 1
-                if waiting.abandoned and result.error is None:
-                    self._abandoned(waiting.op)
-            if done < len(batch):
+                if result.error == SKIPPED:
+                    skipped.append(waiting)
+                    continue
+                waiting.at, waiting.result, waiting.error = reply.at, result, None
+                if result.error is not None and waiting.chained:
+                    self._fail_dependents(waiting, batch[done:])
+                    step = 1
+                self._settle(waiting)
+            if done < before + len(part):
                 pause_s = PAUSE_MIN_S if done > before else min(PAUSE_MAX_S, pause_s * 2)
                 await trio.sleep(pause_s)
-        if batch[0].chained and batch[-1].failure is not None:
-            self._break_chain()  # the first failure took all behind it along
+        if skipped:
+            self._queue.extendleft(reversed(skipped))
+            self._urgent = True
 
-    def _fail(self, batch: list[Waiting], error: CfsError) -> None:
-        """Answer operations with an error that does not say whether they took effect."""
-        for waiting in batch:
+    def _settle(self, waiting: Waiting) -> None:
+        waiting.settle()
+        if waiting.abandoned and waiting.failure is None:
+            self._abandoned(waiting.op)
+
+    async def _send_part(self, part: list[Waiting], first: int, acked: int) -> meta.MutateReply:
+        """Send operations. Raises the error of one that is not sent because a dependency failed."""
+        if part[0].error is not None:
+            raise part[0].error
+        request = meta.Mutate(
+            shard=self._shard,
+            session=self._session,
+            first_seq=first,
+            acked=acked,
+            ops=tuple(w.op for w in part),
+            chained=part[0].chained,
+        )
+        return await self._send(request)
+
+    def _fail(self, waiting: Waiting, error: CfsError, behind: list[Waiting]) -> None:
+        """Answer an operation with an error that does not say whether it took effect."""
+        if waiting.error is None:
             waiting.error = error
-            waiting.settle()
-            if not waiting.chained:
-                self._abandoned(waiting.op)
-        if batch[0].chained:
-            self._break_chain()
+            self._fail_dependents(waiting, behind)
+        waiting.settle()
+        if not waiting.chained:
+            self._abandoned(waiting.op)
 
-    def _break_chain(self) -> None:
-        """Fail what is chained behind a failure; none of it was sent."""
-        broken = [w for w in self._queue if w.chained]
-        self._queue = deque(w for w in self._queue if not w.chained)
-        for waiting in broken:
-            waiting.error = FsError(errno.EIO, "an operation before it failed")
-            waiting.settle()
+    def _fail_dependents(self, failed: Waiting, behind: list[Waiting]) -> None:
+        """Mark the chained operations that must not run after `failed`, directly or not.
+
+        `behind` is the rest of its batch. The marked ones are settled when their turn comes.
+        """
+        if not failed.chained:
+            return
+        cause = f"{describe(failed.op)} failed: {failed.failure}"
+        lost = [failed]
+        for waiting in chain(behind, self._queue):
+            if not waiting.chained or waiting.error is not None:
+                continue
+            if failed.unleased and waiting.unleased:
+                waiting.error = FsError(errno.EIO, f"the session expired, and {cause}")
+            elif any(depends_on(waiting.op, earlier.op) for earlier in reversed(lost)):
+                waiting.error = FsError(errno.EIO, f"it depends on {cause}")
+                lost.append(waiting)
 
 
 class Follow:

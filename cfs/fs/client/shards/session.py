@@ -268,6 +268,7 @@ class Session:
                 state.trust_until = -math.inf
                 state.drops.clear()
                 state.parting.clear()
+                state.data.session_expired()
                 self._holder.expired(shard)
                 await self._assert(state, (), deadline, renewed=True)
                 assert self._nursery is not None

@@ -20,6 +20,7 @@ signals      whether a caller is being killed
 entries      how long the kernel may keep names
 changing     has the kernel ask for names that a shard is about to change
 retries      whether a caller comes again after ESTALE
+reopening    makes the second attempt at an open succeed
 session      INIT, the read loop, requests that wait, interrupts
 relay        requests that outlast the process that has read them
 mountpoint   mount(2), or fusermount3 for others than root; the end of a mount

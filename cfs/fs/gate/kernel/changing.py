@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import stat
 import warnings
+from collections.abc import Callable
 
 from cfs.fs.gate.kernel.entries import Entries, Name
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.opcodes import Opcode
+from cfs.fs.gate.kernel.reopening import Reopening
 from cfs.fs.gate.kernel.replies import Answer, Handler, Later
 from cfs.fs.gate.kernel.retries import tries_again
 
@@ -31,12 +33,16 @@ _ONE = (
 _TWO = (Opcode.RENAME, Opcode.RENAME2)
 
 
-def asked_anew(table: dict[int, Handler], entries: Entries) -> dict[int, Handler]:
+def asked_anew(
+    table: dict[int, Handler], entries: Entries, reopening: Reopening
+) -> dict[int, Handler]:
     """Have the kernel ask for a name for as long as one of these handlers waits for its change."""
-    return {**table, **{o: _ask(table[o], entries, two=o in _TWO) for o in (*_ONE, *_TWO)}}
+    return table | {
+        int(o): _ask(table[o], entries, reopening, two=o in _TWO) for o in (*_ONE, *_TWO)
+    }
 
 
-def _ask(handler: Handler, entries: Entries, *, two: bool) -> Handler:
+def _ask(handler: Handler, entries: Entries, reopening: Reopening, *, two: bool) -> Handler:
     def names_of(request: Request) -> list[Name]:
         names = [(request.node, request.names[0])]
         if two:
@@ -45,6 +51,7 @@ def _ask(handler: Handler, entries: Entries, *, two: bool) -> Handler:
 
     def ask(request: Request) -> Answer:
         later = None
+        again = reopening.arrived(request.pid) is not None and request.opcode == Opcode.CREATE
         try:
             answer = handler(request)
             if not (answer is None or isinstance(answer, bytes) or _makes_socket(request)):
@@ -52,7 +59,19 @@ def _ask(handler: Handler, entries: Entries, *, two: bool) -> Handler:
         finally:
             if later is None and entries.awaiting:
                 entries.came(names_of(request), request.pid)
-        return answer if later is None else _change(later, entries, names_of(request), request.pid)
+        if later is None:
+            return answer
+        pid, creates = request.pid, request.opcode == Opcode.CREATE
+
+        def retried(thread: int) -> bool:
+            """Return whether the request may be refused; called only if it then is."""
+            if again or not tries_again(thread):
+                return False
+            if creates:
+                reopening.refused(thread)
+            return True
+
+        return _change(later, entries, names_of(request), pid, retried)
 
     return ask
 
@@ -61,10 +80,12 @@ def _makes_socket(request: Request) -> bool:
     return request.opcode == Opcode.MKNOD and stat.S_ISSOCK(request.fields[0])
 
 
-async def _change(change: Later, entries: Entries, names: list[Name], pid: int) -> bytes:
+async def _change(
+    change: Later, entries: Entries, names: list[Name], pid: int, retried: Callable[[int], bool]
+) -> bytes:
     begun = False
     try:
-        await entries.ask_anew(names, pid, retried=tries_again)
+        await entries.ask_anew(names, pid, retried=retried)
         begun = True
         return await change
     finally:

@@ -17,6 +17,7 @@ import trio
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.fs.client.landing import Kept
+from cfs.fs.client.names import is_gone
 from cfs.fs.gate.callers import Maker
 from cfs.fs.gate.kernel import message
 from cfs.fs.gate.kernel.attributes import Attributes
@@ -28,7 +29,7 @@ from cfs.fs.gate.kernel.flags import (
     Fopen,
 )
 from cfs.fs.gate.kernel.message import Request
-from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, Replies, done
+from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, Later, Replies, done
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -66,9 +67,24 @@ class Contents(Handlers):
         ino = request.node
         flags, how = request.fields  # an append-only file opens only with O_APPEND
         caller = self.caller(request)
+        again = self.reopening.arrived(request.pid) == ino
         filled = self.around.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
-        return self._open(ino, flags, how, caller) if fh is None else self._opened(fh, ino, flags)
+        if fh is not None:
+            return self._opened(fh, ino, flags)
+        opening = self._open(ino, flags, how, caller)
+        # the same inode again: it is opened by its descriptor, and no lookup will find another
+        return opening if again else self._open_or_refuse(opening, ino, request.pid)
+
+    async def _open_or_refuse(self, opening: Later, ino: int, thread: int) -> bytes:
+        """Answer ESTALE for a file that is gone, so that the kernel looks its name up again."""
+        try:
+            return await opening
+        except FsError as error:
+            if not is_gone(error):
+                raise
+            self.reopening.refused(thread, ino)
+            raise FsError(errno.ESTALE) from error
 
     async def _open(self, ino: int, flags: int, how: int, caller: Caller | None) -> bytes:
         ids = self.replies.callers.squash or bool(how & OPEN_KILL_SUIDGID)

@@ -109,14 +109,15 @@ class Entries:
         """
         now = trio.current_time()
         again = [name for name in names if self._refused.pop(name, None) is not None]
-        other, expected = self._refused_last.pop(pid, (frozenset(names), 0.0))
+        other, expected = self._refused_last.pop(pid, (frozenset(), 0.0))
         self._changing.update(names)
         until = max(self._until(*name) for name in names)
         if until <= now:
             return
-        elsewhere = expected > now and other.isdisjoint(names)
+        # another thread's change of the same name may have taken the note in `_refused` away
+        repeated = expected > now or (expected + REFUSED_S > now and not other.isdisjoint(names))
         # never twice: only the first time the kernel keeps it from the caller
-        if again or elsewhere or not retried(pid):
+        if again or repeated or not retried(pid):
             await trio.sleep_until(until)
             return
         races = [self._raced.get(parent, {}).get(name, (0.0, pid)) for parent, name in names]

@@ -106,6 +106,7 @@ def build(
 ) -> tuple[Operations, Relay, Notifier]:
     """Put together what serves a connection."""
     inodes = Inodes(options.root)
+    inodes.report_to(files.client.unlinked)
     notifier = Notifier(device)
     entries = Entries(outward(options.root, notifier.expire))
     invalidator = Invalidator(

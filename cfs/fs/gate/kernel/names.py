@@ -5,13 +5,15 @@ from __future__ import annotations
 import errno
 import functools
 import stat
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
+from cfs.fs.client.names import LOOKS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE, is_gone
+from cfs.fs.client.numbers import PAST
 from cfs.fs.gate.kernel import message, whiteout
 from cfs.fs.gate.kernel.message import FORGET_ONE, Request
+from cfs.fs.gate.kernel.reopening import RETRY_S
 from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, done
 
 _RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
@@ -24,6 +26,8 @@ class Names(Handlers):
         """LOOKUP."""
         parent, name = request.node, request.names[0]
         caller = self.caller(request)
+        if self.reopening.expects(request.pid):
+            return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
         if caller is None and self.files.is_absent(parent, name):
             # as it is before every file that is made
             life = self.entries.give(parent, name, self.attr_s(parent), raced=None)
@@ -36,13 +40,30 @@ class Names(Handlers):
                 raise
             return self._absent(parent, name, error)
         if attr is None:
-            return self._lookup(parent, name, caller, request.pid)
+            return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         entry = functools.partial(self.entry, attr, parent, name, asker=request.pid)
         return self.told(attr, entry)
 
-    async def _lookup(self, parent: int, name: bytes, caller: Caller | None, asker: int) -> bytes:
-        try:
+    async def _find_and_keep(self, parent: int, name: bytes, *, caller: Caller | None) -> Attr:
+        """Look a name up, and keep a file from being reclaimed before it is opened."""
+        for _ in range(LOOKS_MAX):
             attr = await self.files.lookup(parent, name, caller=caller)
+            if not stat.S_ISREG(attr.mode) or attr.ino >= PAST:
+                break
+            try:
+                await self.files.keep(attr.ino, RETRY_S)
+                return await self.files.getattr(attr.ino)
+            except FsError as error:
+                if not is_gone(error):
+                    raise
+        return attr
+
+    async def _lookup(
+        self, find: Callable[..., Awaitable[Attr]], parent: int, name: bytes,
+        caller: Caller | None, asker: int,
+    ) -> bytes:  # fmt: skip
+        try:
+            attr = await find(parent, name, caller=caller)
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise

@@ -105,4 +105,4 @@ class Operations:
             Opcode.STATX: attributes.statx,
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
-        return asked_anew(table, self.replies.entries)
+        return asked_anew(table, self.replies.entries, self.replies.reopening)

@@ -26,6 +26,7 @@ from cfs.fs.gate.kernel import message
 from cfs.fs.gate.kernel.around import Around
 from cfs.fs.gate.kernel.entries import Entries
 from cfs.fs.gate.kernel.message import Request
+from cfs.fs.gate.kernel.reopening import Reopening
 from cfs.fs.gate.known_inodes import Inodes
 
 Later = Coroutine[Any, Any, bytes]
@@ -52,6 +53,7 @@ class Replies:
         self.entries = entries
         self.around = Around(files, invalidator)
         self.callers = Callers()
+        self.reopening = Reopening()
         self._unleased: dict[int, float] = {}
         """When attributes that do not live in the kernel were last given, by inode."""
         self.root = 0
@@ -125,6 +127,7 @@ class Handlers:
         self.invalidator = replies.invalidator
         self.entries = replies.entries
         self.around = replies.around
+        self.reopening = replies.reopening
         self.caller, self.maker = replies.caller, replies.maker
         self.attr_s, self.attributes = replies.attr_s, replies.attributes
         self.entry, self.told = replies.entry, replies.told

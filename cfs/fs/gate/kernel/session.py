@@ -66,9 +66,9 @@ LOCKS = Init.POSIX_LOCKS | Init.FLOCK_LOCKS
 
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
 _READING_ENDS = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
-_LOOKED_UP = frozenset({Opcode.OPEN, Opcode.READLINK})
+_LOOKED_UP = frozenset({Opcode.READLINK})
 """Where the inode went after its name was looked up: at ESTALE the kernel looks the name up again,
-so a name that others replace all the time is never absent."""
+so a name that others replace all the time is never absent. For OPEN see `reopening`."""
 _READING_GOES_ON = frozenset({errno.ENOENT, errno.EINTR})
 
 

@@ -83,6 +83,7 @@ class Gate(pyfuse3.Operations):
         self.root = root
         self.callers = Callers(squash=squash)
         self.inodes = Inodes(root)
+        self.inodes.report_to(files.client.unlinked)
         self.invalidator = Invalidator(self.inodes, outward(root, pyfuse3.invalidate_inode))
         self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
         self._listings: dict[int, Listing] = {}

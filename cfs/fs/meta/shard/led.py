@@ -19,9 +19,8 @@ reasserted, or a lease term has passed, mutations wait.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
 import structlog
@@ -40,7 +39,7 @@ from cfs.core.errors import (
     SessionExpired,
     Unavailable,
 )
-from cfs.core.meta import commands, mirror, read
+from cfs.core.meta import commands, mirror, quota, read
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.trash import is_kept
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
@@ -120,7 +119,7 @@ class LedShard:
         self.orphans: set[int] = set()
         """Unlinked inodes, to be reclaimed once nobody pins them."""
         self.lingering: dict[int, float] = {}
-        """Those whose name was replaced, and until when they stay."""
+        """Recently unlinked inodes, and when each becomes one of `orphans`."""
         self.reap = trio.Event()
         self._reaping: dict[int, trio.Event] = {}
         self.open_parts: dict[bytes, tuple[int, ...]] = {}
@@ -148,15 +147,15 @@ class LedShard:
                 self.open_parts[part.txid] = part.inos
                 self.table.mark_pending(0, part.inos)
 
-    def linger_over_at(self) -> float:
-        """Give when the next inode has lingered; forget those that have."""
+    def end_lingering(self) -> None:
+        """Move the inodes that have lingered long enough, or are too many, to `orphans`."""
         now = trio.current_time()
         while self.lingering:
             ino, until = next(iter(self.lingering.items()))
-            if until > now:
-                return until
+            if until > now and len(self.lingering) <= LINGERING_MAX:
+                return
             del self.lingering[ino]
-        return math.inf
+            self.orphans.add(ino)
 
     async def run(self, *workers: Callable[[LedShard], Awaitable[None]]) -> None:
         """Run what belongs to this term until cancelled."""
@@ -226,15 +225,20 @@ class LedShard:
         return answer
 
     async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        """Propose what a worker, no client, changes of files.
+        """Propose what a worker, no client, changes of files. Raises as `propose`, `working`."""
+        async with self.working():
+            return await self.propose(*batch)
 
-        It waits while the shard is held still. Raises as `propose`, and Unavailable where the shard
-        follows another site's: that one does it.
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        """Let a worker propose changes to files; waits while the shard is held still.
+
+        Raises Unavailable where the shard follows another site's: that one does the work.
         """
         async with self.freezer.passing():
             if mirror.follows(self.group.state):
                 raise Unavailable(f"shard {self.shard} follows another site's", taken=False)
-            return await self.propose(*batch)
+            yield
 
     async def _be_at(self, level: int) -> None:
         """Have the shard be at a level, if the cluster is. Raises Unavailable: not yet, ask again.
@@ -353,17 +357,39 @@ class LedShard:
 
     @contextmanager
     def reaping_now(self, inos: Sequence[int]) -> Iterator[list[int]]:
-        """Give those of `inos` that nobody pins; whoever would pin one meanwhile waits."""
-        free = [i for i in dict.fromkeys(inos) if not self.table.opened(i)]
+        """Yield those of `inos` that may be reclaimed now, and hold back new pins on them.
+
+        Every `Reclaim` is proposed inside this block: a pin granted between the proposal and its
+        application would protect nothing. None may be reclaimed while sessions of the previous
+        leader can still reassert their pins.
+        """
+        table = self.table
+        if table.unasserted and trio.current_time() < self.recalls.term_over_at:
+            inos = ()
+        free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
         done = trio.Event()
         for ino in free:
             self._reaping[ino] = done
         try:
             yield free
+        except BaseException:
+            if not (free and self.background(self._end_reaping_later, free, done)):
+                self._end_reaping(free, done)
+            raise
+        self._end_reaping(free, done)
+
+    async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
+        """Allow pins again once an entry whose proposer gave up can no longer be pending."""
+        try:
+            with suppress(CfsError):
+                await self._propose()  # entries are applied in order
         finally:
-            for ino in free:
-                del self._reaping[ino]
-            done.set()
+            self._end_reaping(inos, done)
+
+    def _end_reaping(self, inos: list[int], done: trio.Event) -> None:
+        for ino in inos:
+            del self._reaping[ino]
+        done.set()
 
     def check_pinnable(self, ino: int, modes: int) -> None:
         """Raise `MustWaitError` when the inode is just being removed and `modes` would pin it."""
@@ -373,15 +399,23 @@ class LedShard:
     def orphaned(self, ino: int, *, lingers: bool = False) -> None:
         """Note that an inode has no name any more.
 
-        One whose name leads to another now `lingers`: whoever has looked the name up just before,
-        and asks for the inode next, finds it, as on a local file system.
+        With `lingers` it is kept for `LINGER_S`: a program that looked its name up just before
+        the removal, and uses the inode next, finds it, as on a local file system.
         """
-        self.orphans.add(ino)
-        if lingers:
-            self.lingering[ino] = trio.current_time() + LINGER_S
-            if len(self.lingering) > LINGERING_MAX:
-                del self.lingering[next(iter(self.lingering))]
-        self.wake_reaper()
+        if not lingers:
+            self.orphans.add(ino)
+            self.wake_reaper()
+            return
+        self.lingering[ino] = trio.current_time() + LINGER_S
+        if not 1 < len(self.lingering) <= LINGERING_MAX:  # else the reaper's timer is running
+            self.wake_reaper()
+
+    def may_linger(self, attr: meta.Attr) -> bool:
+        """Return whether an unlinked inode may be kept for a while: not at a quota's cost."""
+        if not self.rooms.version:
+            return True
+        state = self.group.state
+        return not any(quota.is_limited(quota.usage(state, d)) for d in quota.domains(attr))
 
     def wake_reaper(self) -> None:
         """Say that an orphan may have become free."""

@@ -19,7 +19,7 @@ from cfs.core.api.meta import Lease, OpResult
 from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, from_wire
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
-from cfs.core.meta import commands, mirror, quota, read, results
+from cfs.core.meta import commands, mirror, read, results
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
@@ -196,8 +196,8 @@ class Mutations:
                     ops=tuple(led.locks.in_order(own, ops)),
                     chained=request.chained,
                 )
-                with led.reaping_now(_last_names(state, ops)) as unnamed:
-                    # the records of small files go with their last names; the reaper does the rest
+                with led.reaping_now(_last_names(led, ops)) as unnamed:
+                    # under a quota small files go with their last names; the reaper does the rest
                     index, (answers, *removed) = await led.propose(command, *reclaims(unnamed))
             finally:
                 led.table.clear_pending(own, inos)
@@ -241,9 +241,7 @@ class Mutations:
                 case meta.Unlink() | meta.Rmdir() | meta.Rename():
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
-                            replaced = isinstance(op, meta.Rename)
-                            lingers = replaced and _lingers(led.group.state, attr)
-                            led.orphaned(attr.ino, lingers=lingers)
+                            led.orphaned(attr.ino, lingers=led.may_linger(attr))
 
 
 def _thinned(led: LedShard, session: int, op: Any) -> Any:
@@ -285,28 +283,23 @@ def _ended(state: Reader, ops: Sequence[Any]) -> list[int]:
     return [e.ino for e in entries if e is not None and e.kind == stat.S_IFDIR]
 
 
-def _last_names(state: Reader, ops: Sequence[Any]) -> list[int]:
-    """List the files that would lose their last name: they can go in the same entry."""
+def _last_names(led: LedShard, ops: Sequence[Any]) -> list[int]:
+    """List the files that would lose their last name and must give their quota back at once."""
+    if not led.rooms.version:
+        return []
     inos: list[int] = []
     for op in ops:
         match op:
             case meta.Unlink():
-                entry = _entry(state, op.parent, op.name)
+                entry = _entry(led.group.state, op.parent, op.name)
             case meta.Rename(flags=flags) if not flags & EXCHANGE:
-                entry = _entry(state, op.new_parent, op.new_name)
-                if entry is not None and entry.attr is not None and _lingers(state, entry.attr):
-                    continue
+                entry = _entry(led.group.state, op.new_parent, op.new_name)
             case _:
                 continue
         attr = entry.attr if entry is not None else None
-        if attr is not None and attr.nlink == 1:
+        if attr is not None and attr.nlink == 1 and not led.may_linger(attr):
             inos.append(attr.ino)
     return inos
-
-
-def _lingers(state: Reader, attr: meta.Attr) -> bool:
-    """Tell whether an inode whose name is replaced stays for a while: not at a quota's cost."""
-    return not any(quota.is_limited(quota.usage(state, d)) for d in quota.domains(attr))
 
 
 def _entry(state: Reader, parent: int, name: bytes) -> meta.Entry | None:

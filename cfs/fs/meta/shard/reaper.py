@@ -1,6 +1,6 @@
 """The reaper: inodes without a name go once nobody has them open; cut files are trimmed.
 
-What was replaced by a rename lingers for some seconds (`LedShard.lingering`).
+An inode lingers for some seconds after its last name is removed (`LedShard.orphaned`).
 
 A worker of each led shard. Right after the shard changed hands it waits until every session had
 the chance to reassert its OPEN pins. Removal is in bounded steps, each a log entry.
@@ -8,6 +8,7 @@ the chance to reassert its OPEN pins. Removal is in bounded steps, each a log en
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import structlog
@@ -26,6 +27,8 @@ RECORDS_MIN = 4
 BATCH = 32
 """Orphans in one log entry."""
 RESCAN_S = 30.0
+GATHER_S = 0.1
+"""The reaper wakes this much later than a lingering inode is due, so that entries fill up."""
 
 
 def reclaims(inos: Sequence[int]) -> list[commands.Reclaim]:
@@ -48,11 +51,16 @@ async def reap(led: LedShard) -> None:
         except Retryable as error:
             _LOG.info("reap_failed", shard=led.shard, error=str(error))
             await trio.sleep(1)
-        with trio.move_on_at(min(rescan_at, led.linger_over_at())):
+        with trio.move_on_at(min(rescan_at, _due_at(led))):
             await led.reap.wait()
         if trio.current_time() >= rescan_at:
             untold = _rescan(led, untold)
             rescan_at += RESCAN_S
+
+
+def _due_at(led: LedShard) -> float:
+    """Return when lingering inodes are next to be reclaimed."""
+    return next(iter(led.lingering.values()), math.inf) + GATHER_S
 
 
 def _rescan(led: LedShard, before: set[int]) -> set[int]:
@@ -71,13 +79,15 @@ def _trimming(led: LedShard) -> bool:
 
 
 async def _round(led: LedShard) -> None:
-    while True:
-        led.linger_over_at()
-        kept = led.lingering
-        free = [i for i in led.orphans if i not in kept and not led.table.opened(i)][:BATCH]
-        if not free:
-            return
-        _, done = await led.work(*reclaims(free))
-        for ino, result in zip(free, done, strict=True):
+    """Reclaim every orphan that is not pinned. One pass chooses the candidates of many entries."""
+    led.end_lingering()
+    free = [ino for ino in led.orphans if not led.table.opened(ino)]
+    for start in range(0, len(free), BATCH):
+        async with led.working():
+            with led.reaping_now(free[start : start + BATCH]) as inos:
+                _, done = await led.propose(*reclaims(inos)) if inos else (0, [])
+        for ino, result in zip(inos, done, strict=True):
             if not isinstance(result, results.Reclaimed) or result.done:
                 led.orphans.discard(ino)
+            else:
+                led.wake_reaper()  # a large file takes several rounds

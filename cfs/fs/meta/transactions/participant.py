@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 
 import trio
 
+from cfs.core.api.meta import Attr
 from cfs.core.errors import Locked, PlanAgain
 from cfs.core.meta import commands, results
 from cfs.core.meta.conflict import inos_of, names_of
@@ -133,10 +134,10 @@ def _closed(led: LedShard, txid: bytes) -> None:
         event.set()
 
 
-def _note_orphans(led: LedShard, attrs: Sequence[object]) -> None:
+def _note_orphans(led: LedShard, attrs: Sequence[Attr | None]) -> None:
     for attr in attrs:
-        if attr is not None and getattr(attr, "nlink", 1) == 0:
-            led.orphaned(attr.ino)  # type: ignore[attr-defined]
+        if attr is not None and attr.nlink == 0:
+            led.orphaned(attr.ino, lingers=led.may_linger(attr))
 
 
 async def _propose(led: LedShard, command: commands.Command) -> results.Result:

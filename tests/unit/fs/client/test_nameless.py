@@ -1,20 +1,23 @@
 """A change to a file without a name takes nothing along that was done after it.
 
-Such a file goes with its last handle. An operation in line that came too late would fail, and so
-would all those behind it, though they were shown as done.
+Such a file goes with its last handle. An operation in line that came too late would fail, though
+it was shown as done. A file that could be opened must stay, whenever that happened.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 
 import pytest
 import trio
 
+from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
+from cfs.fs.meta.shard import led, quota_room, reaper
 from tests.unit.fs.client.world import World, run
 
 LATE_S = 3.5
@@ -79,5 +82,105 @@ def test_what_follows_a_change_to_a_nameless_file_is_kept(nameless, change, lead
         await other.lookup(directory, b"next")
         assert not files.client.ownership.losses
         assert not read.orphans(world.shared.state, 0, 10)
+
+    run(main)
+
+
+@pytest.mark.parametrize("delay_ms", range(8))
+def test_a_file_that_is_opened_while_it_is_reclaimed_is_gone_or_stays(
+    delay_ms, monkeypatch
+) -> None:
+    monkeypatch.setattr(led, "LINGER_S", 0.0)
+    monkeypatch.setattr(reaper, "GATHER_S", 0.0)
+
+    async def main(world: World) -> None:
+        files = await world.client("a")
+        directory = (await files.mkdir(1, b"d", 0o755)).ino
+        await trio.sleep(10)  # the reaper waits after a start
+        fh, attr = await files.create_file(directory, b"f", 0o644, os.O_RDWR)
+        await files.release(fh)
+        await files.unlink(directory, b"f")
+        files.client.session.trusted_lane(0).hurry()
+        await trio.sleep(delay_ms / 2000)
+        with contextlib.suppress(FsError):
+            fh = await files.open(attr.ino, os.O_RDWR)
+        if fh in files._handles.files:
+            await trio.sleep(1)
+            await files.write(fh, 0, b"kept")
+            await files.fsync(fh)
+        assert not files.client.ownership.losses
+
+    run(main)
+
+
+async def remove_here(world: World, files: Files) -> None:
+    await files.unlink(1, b"f")
+
+
+async def remove_elsewhere(world: World, files: Files) -> None:
+    await (await world.client("b")).unlink(1, b"f")
+
+
+@pytest.mark.parametrize("step", range(14))
+@pytest.mark.parametrize("remove", [remove_here, remove_elsewhere])
+def test_a_file_that_is_opened_during_its_removal_stays_usable(remove, step) -> None:
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        await trio.sleep(10)
+        fh, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        await files.write(fh, 0, b"x" * 100_000)  # a recall has to flush this
+        await files.release(fh)
+        world.nursery.start_soon(remove, world, files)
+        await trio.sleep(step / 2000)
+        fh = await files.open(attr.ino, os.O_RDWR)
+        await trio.sleep(3 * led.LINGER_S)
+        await files.write(fh, 0, b"kept")
+        await files.fsync(fh)
+
+    run(main, seeds=1)
+
+
+def test_a_new_leader_reclaims_nothing_before_pins_are_reasserted(monkeypatch) -> None:
+    monkeypatch.setattr(quota_room.Rooms, "version", 1)
+    monkeypatch.setattr(quota_room.needs, "lacking", lambda *_: ())
+    monkeypatch.setattr(led.LedShard, "may_linger", lambda *_: False)  # as under a quota
+
+    async def main(world: World) -> None:
+        writer, reader = await world.client("a"), await world.client("b")
+        directory = (await writer.mkdir(1, b"d", 0o755)).ino
+        await writer.write_file("/d/f", b"first")
+        ino = (await reader.walk("/d/f")).ino
+        fh = await reader.open(ino, os.O_RDONLY)
+        await trio.sleep(10)
+        await writer.write_file("/d/f", b"second")  # takes the WRITE lease; the reader pins
+        await writer.sync()
+        await writer.client.session.mutate(0, meta.Acquire(ino=directory), deadline=math.inf)
+        world.cut.add("b")
+        world.lead(2)
+        await writer.unlink(directory, b"f")
+        await writer.sync()
+        world.cut.clear()
+        assert read.attr(world.shared.state, ino).nlink == 0
+        assert await reader.read(fh, 0, 10) == b"second"
+
+    run(main)
+
+
+@pytest.mark.parametrize("referenced", [False, True])
+def test_dirty_data_of_a_removed_file_stays_while_the_kernel_refers_to_it(referenced) -> None:
+    async def main(world: World) -> None:
+        files = await world.client("a")
+        client = files.client
+        client.unlinked.referenced = lambda _ino: referenced
+        directory = (await files.mkdir(1, b"d", 0o755)).ino
+        fh, attr = await files.create_file(directory, b"f", 0o644, os.O_RDWR)
+        await files.write(fh, 0, b"bytes")
+        await files.release(fh)
+        await files.unlink(directory, b"f")
+        await files.sync_names()
+        assert bool(client.buffer.used) == referenced
+        client.unlinked.forgotten(attr.ino)
+        assert not client.buffer.used
+        assert not client.ownership.losses
 
     run(main)

@@ -17,6 +17,7 @@ from cfs.core.errors import FsError
 from cfs.fs.gate.kernel.changing import asked_anew
 from cfs.fs.gate.kernel.entries import ENTRY_S, MARGIN_S, PAUSE_S, RACE_S, REFUSED_S, Entries
 from cfs.fs.gate.kernel.opcodes import Opcode
+from cfs.fs.gate.kernel.reopening import Reopening
 
 
 class Kernel:
@@ -176,7 +177,7 @@ def test_a_change_that_is_answered_at_once_has_come_again(refused: bytes | FsErr
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         clock.autojump_threshold = 0
-        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries)
+        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries, Reopening())
         began = trio.current_time()
         for name in (b"a", b"a", b"b"):
             request: Any = SimpleNamespace(node=7, names=(name,), pid=0, opcode=Opcode.MKDIR)
@@ -204,7 +205,7 @@ def test_a_change_that_is_refused_is_not_begun_and_says_nothing() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel, clock
         request: Any = SimpleNamespace(node=7, names=(b"a",), pid=0, opcode=Opcode.MKDIR)
-        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries)
+        handlers = asked_anew(dict.fromkeys(Opcode, handler), entries, Reopening())
         give(entries, b"a")
         with pytest.raises(FsError) as refused:
             await handlers[Opcode.MKDIR](request)

@@ -1,0 +1,64 @@
+"""Drops the dirty data of a closed file that has lost its last name.
+
+Nobody can read that data, so it need not be stored, with one exception: the kernel may still refer
+to the inode. A process may have looked the name up just before, or hold an O_PATH descriptor, and
+open the file next. It must find what was written, so the data stays until the kernel forgets the
+inode, which normally follows the removal at once. Until then it is flushed like any other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+
+from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.ownership import Ownership
+from cfs.fs.client.buffers.writeback import Writeback
+from cfs.fs.client.inodes.cache import Cache
+
+
+class Unlinked:
+    """The unlinked files whose dirty data waits for the kernel."""
+
+    def __init__(self, cache: Cache, ownership: Ownership, writeback: Writeback) -> None:
+        self.referenced: Callable[[int], bool] = lambda _ino: False
+        """Whether the kernel refers to an inode. A mount sets this, and calls `forgotten`."""
+        self._cache = cache
+        self._ownership = ownership
+        self._writeback = writeback
+        self._expected: list[int] = []
+        self._written_ns: dict[int, int] = {}
+        """By inode, the time of the last write before the removal."""
+
+    @contextlib.contextmanager
+    def expecting(self, ino: int) -> Iterator[None]:
+        """Mark an inode for as long as a request to its shard may remove its last name."""
+        self._expected.append(ino)
+        try:
+            yield
+        finally:
+            self._expected.remove(ino)
+
+    def is_expected(self, ino: int) -> bool:
+        """Return whether an inode is inside `expecting`."""
+        return ino in self._expected
+
+    def removed(self, file: File) -> None:
+        """Note that a file's last name is gone."""
+        if file.opens:
+            return
+        if file.dirty and self.referenced(file.ino):
+            self._written_ns[file.ino] = file.written_ns
+        else:
+            self._writeback.cut(file.discard())
+
+    def forgotten(self, ino: int) -> None:
+        """Note that the kernel no longer refers to an inode."""
+        written_ns = self._written_ns.pop(ino, None)
+        file = None if written_ns is None else self._cache.inodes.file(ino)
+        if file is None or file.opens or file.written_ns != written_ns:
+            return
+        self._writeback.cut(file.discard())
+        if file.inode.pending is None:  # else the answer to the removal does this
+            self._cache.forget(ino)
+            self._ownership.settle(file)

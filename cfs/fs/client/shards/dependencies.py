@@ -1,0 +1,49 @@
+"""Decides which queued operations must not run after an earlier one has failed.
+
+Most dependencies need no rule here, because the shard checks them: a queued operation names the
+inodes that it expects, so it is refused if a name is missing, taken, or leads to another inode.
+This module covers the cases in which the shard would accept an operation and do harm:
+
+* A file whose data or size was not stored must not get a name, or more data on top.
+* A file whose new name was not stored must not lose the names that it still has.
+
+Operations on an inode that was never created are included, to save them the round trip.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cfs.core.api import meta
+from cfs.core.meta.operations import OPERATIONS
+
+
+def depends_on(op: Any, failed: Any) -> bool:
+    """Return whether `op`, queued behind `failed`, is only correct if `failed` took effect."""
+    if isinstance(failed, meta.Create):
+        return failed.ino in OPERATIONS[type(op)].about(op) or failed.ino == _unlinked(op)
+    if _changes_data(failed):
+        names_it = isinstance(op, meta.Link | meta.Rename)
+        return (names_it or _changes_data(op)) and op.ino == failed.ino
+    if isinstance(failed, meta.Link | meta.Rename):
+        return failed.ino == _unlinked(op)
+    return False
+
+
+def describe(op: Any) -> str:
+    """Name an operation for the log, with the directory entries and inodes that it concerns."""
+    row = OPERATIONS[type(op)]
+    names = " -> ".join(f"{name!r} in directory {parent}" for parent, name in row.names(op))
+    inode = f"inode {op.ino}" if getattr(op, "ino", 0) else ""
+    return f"{type(op).__name__}({', '.join(filter(None, (names, inode)))})"
+
+
+def _changes_data(op: Any) -> bool:
+    return isinstance(op, meta.Commit) or (isinstance(op, meta.SetAttr) and op.size is not None)
+
+
+def _unlinked(op: Any) -> int:
+    """Return the inode that loses a name through `op`, or 0."""
+    if isinstance(op, meta.Unlink | meta.Rmdir):
+        return op.ino
+    return max(op.replaces, 0) if isinstance(op, meta.Rename) else 0

@@ -1,0 +1,41 @@
+"""Makes the kernel's second attempt at an open(2) succeed.
+
+An open is a LOOKUP followed by an OPEN or a CREATE, and the file can be removed in between. The
+answer is then ESTALE, at which the kernel resolves the path again, but only once: a second ESTALE
+reaches the program. So the threads whose open was refused are remembered here. The file that such
+a thread looks up is pinned until its OPEN has had time to arrive, and its CREATE is not refused
+(`changing`).
+"""
+
+from __future__ import annotations
+
+import trio
+
+RETRY_S = 5.0
+"""How long a busy machine may take to repeat an open."""
+THREADS_MAX = 4096
+
+
+class Reopening:
+    """The threads whose open(2) the kernel is about to repeat."""
+
+    def __init__(self) -> None:
+        self._refused: dict[int, tuple[int, float]] = {}
+        """By thread, the inode that was gone (0 for a CREATE), and until when it is expected."""
+
+    def refused(self, thread: int, ino: int = 0) -> None:
+        """Note that a thread is answered ESTALE."""
+        self._refused[thread] = ino, trio.current_time() + RETRY_S
+        if len(self._refused) > THREADS_MAX:
+            del self._refused[next(iter(self._refused))]
+
+    def expects(self, thread: int) -> bool:
+        """Return whether a thread is repeating an open."""
+        return thread in self._refused and self._refused[thread][1] > trio.current_time()
+
+    def arrived(self, thread: int) -> int | None:
+        """Note a request that ends a system call; return the refused inode if it is a repeat."""
+        if thread not in self._refused:
+            return None
+        ino, until = self._refused.pop(thread)
+        return ino if until > trio.current_time() else None
