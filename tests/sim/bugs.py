@@ -341,7 +341,7 @@ def removed_not_reaped() -> None:
 
     def after(self: Any, led: Any, session: Any, ops: Any, answers: Any, gone: Any) -> None:
         kept = led.orphaned
-        led.orphaned = lambda ino: None
+        led.orphaned = lambda ino, **_: None
         try:
             plain(self, led, session, ops, answers, gone)
         finally:
@@ -349,6 +349,11 @@ def removed_not_reaped() -> None:
 
     mutation.Mutations._after = after  # type: ignore[method-assign]
     reaper._rescan = lambda _led, _before: set()  # it would find them after a minute
+
+
+@bug("an inode can be pinned while it is being reclaimed", "collect", racers=3)
+def pinned_while_reclaimed() -> None:
+    led.LedShard.check_pinnable = lambda *_: None  # type: ignore[method-assign]
 
 
 # --- order and durability of what clients do

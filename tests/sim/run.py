@@ -23,6 +23,7 @@ from tests.sim.history import History
 from tests.sim.machine import HONEST_ENDS, Machine
 from tests.sim.operator import GRACE_S
 from tests.sim.past import look_back
+from tests.sim.races import Racer
 from tests.sim.sites import SitesRun
 from tests.sim.trace import Trace
 from tests.sim.upgrades import LASTS_S
@@ -143,6 +144,11 @@ class Run:
         self.quota = chance.choice(OPERATIONS) // self.shape.clients
         self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.plan.logs = random.Random(f"{seed}/logs").choice((0, 0, 3, 10))
+        racing = random.Random(f"{seed}/races")
+        self.plan.racers = racing.choice((0, 0, 1, 2))
+        # nothing but the outcome of a race may depend on how long removed inodes are kept
+        everywhere("cfs.fs.meta.shard.led", LINGER_S=racing.choice((0.0, 0.0, 0.02, 3.0)))
+        everywhere("cfs.fs.meta.shard.reaper", GATHER_S=0.0)
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
         everywhere("cfs.fs.root.segments.collector", GRACE_S=self.plan.grace_s)
@@ -190,7 +196,7 @@ class Run:
             try:
                 async with trio.open_nursery() as acting:
                     for number in range(self.shape.clients):
-                        acting.start_soon(self._client, f"client{number + 1}")
+                        acting.start_soon(self._client, number)
                     await self.nemesis.run(self.schedule)
                     await self._healed()
                     with_limit = acting
@@ -223,8 +229,9 @@ class Run:
         if machine.failures:
             raise AssertionError(machine.failures[0])
 
-    async def _client(self, name: str) -> None:
+    async def _client(self, number: int) -> None:
         """Live, die and come back until the time is over."""
+        name = f"client{number + 1}"
         machine = self.cluster.new_client(name)
         self.world.left[name] = self.quota
         while self.world.goes_on(name) or not machine.lives:
@@ -242,7 +249,10 @@ class Run:
                     )
                     for n in range(self.plan.readers)
                 ]
+                racers = self._racers(files, key, number)
                 async with trio.open_nursery() as nursery:
+                    for racer in racers:
+                        nursery.start_soon(racer.run, lambda: self.clock.now < self.world.stop_at)
                     for worker in workers:
                         nursery.start_soon(worker.run)
                     for n, worker in enumerate(watchers):
@@ -250,6 +260,8 @@ class Run:
                 await workers[0].finish()
                 with contextlib.suppress(CfsError):
                     await files.close()
+                    for racer in () if self.world.explanations.has_expired() else racers:
+                        self.world.races.bystanders |= racer.written
 
             ends = len(machine.failures)
             await self.cluster.client(machine, work)
@@ -259,6 +271,14 @@ class Run:
                 if not failure.startswith((*HONEST_ENDS, NOBODY_ANSWERED)):
                     self.report.violations.append(f"{key} ended by itself: {failure}")
             await trio.sleep(0.5 * chance.random())
+
+    def _racers(self, files: Any, key: str, number: int) -> list[Racer]:
+        """Make a client's racers. Two clients each have a directory, and a third shares one."""
+        races = self.world.races
+        return [
+            Racer(races, files, f"{key}.{n}", races.directories[number % 2], self.seed)
+            for n in range(self.plan.racers)
+        ]
 
     async def _healed(self) -> None:
         cluster = self.cluster
@@ -296,6 +316,8 @@ class Run:
                     await worker._lookup(base, name)
             for taken in self.history.snapshots:
                 await look_back(worker, *taken)
+            self.report.violations += await self.world.races.missing(files)
+            self.trace.counts["bystanders read"] = len(self.world.races.bystanders)
             self.trace.line("everything is read")
             await files.close()
 
@@ -362,6 +384,7 @@ class Run:
         report.violations += checks.tree(cluster)
         report.violations += stored.lacking(cluster, checks.leaders(cluster))
         report.violations += cluster.watch.violations + self.trace.alarms
+        report.violations += self.world.explanations.violations
         self.trace.counts["commands applied"] = cluster.watch.applied
         self.trace.counts["bytes sent"] = cluster.network.bytes
 

@@ -15,7 +15,12 @@ import warnings
 from pathlib import Path
 
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
-BITES = ("readers_not_recalled", "link_not_counted", "apply_not_deterministic")
+BITES = (
+    "readers_not_recalled",
+    "link_not_counted",
+    "apply_not_deterministic",
+    "pinned_while_reclaimed",
+)
 FAILED_MAX = 5
 """Seeds that may fail by chance: what a change breaks fails in many."""
 TOLD = Path(__file__).parents[2] / "build" / "sim-failed.txt"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import zlib
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from tests.sim.engine import CURRENT
@@ -22,6 +23,8 @@ class Trace:
         self.counts: Counter[str] = Counter()
         self.last: list[str] = []
         self.alarms: list[str] = []
+        self.listener: Callable[[str, str], None] = lambda _event, _fields: None
+        """Called with each line of the product's log."""
         self.synced_by = ""
         """The client whose changes became durable last."""
         self._hash = hashlib.blake2b(digest_size=16)
@@ -52,6 +55,7 @@ class Trace:
         name = event.pop("event", "")
         fields = " ".join(f"{key}={value}" for key, value in event.items())
         self.line(f"{process.name if process else '-'} {method} {name} {fields}")
+        self.listener(name, fields)
         if name in ALARMS and (process is None or process.up):  # what is off fails as it may
             self.alarms.append(f"{name} {fields}")
         return ""

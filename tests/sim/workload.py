@@ -24,7 +24,9 @@ from cfs.core.ids import shard_of
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases.local_changes import SPREAD_XATTR
 from cfs.fs.meta.transactions.plan import home_of_directory
+from tests.sim.explanations import Explanations
 from tests.sim.history import History, Op
+from tests.sim.races import Races
 
 NAMES = (b"a", b"b", b"c", b"d")
 ROOT = 1
@@ -50,6 +52,10 @@ TREE_OPS = {
 ON_PRESENT = frozenset({"unlink", "rename", "rmdir", "lookup"})
 FILE_OPS = {"write": 5, "append": 2, "truncate": 1, "read": 6, "sync": 2}
 BUSY_BYTES = 200_000
+
+
+class Unobserved(Unavailable):
+    """The workload itself gave up on seeing an object at one moment."""
 
 
 class Plan:
@@ -86,6 +92,8 @@ class Plan:
         """How often, to the weights of `FILE_OPS`, a file is changed as databases do."""
         self.logs = 0
         """How often a file is synced again and again, where the cluster is at its newest level."""
+        self.racers = 0
+        """Processes on each client that use inodes while their names are removed: `races`."""
         self.clones = 0.2
         """Share of the files that replace others which are copies by reference."""
 
@@ -100,6 +108,8 @@ class World:
 
     def __init__(self, history: History, plan: Plan, shards: int) -> None:
         self.history = history
+        self.explanations = Explanations(history.trace)
+        self.races = Races(self.explanations)
         self.plan = plan
         self.bases: list[int] = []
         self.base_names = [name_in(n % shards, shards, b"base%d" % n) for n in range(plan.bases)]
@@ -176,6 +186,7 @@ class World:
         for n in range(2):
             fh, _ = await files.create_file(self.swap_dir, b"s%d" % n, 0o644, os.O_WRONLY)
             await files.release(fh)
+        await self.races.prepare(files, 2 if self.plan.racers else 0)
         await files.sync()
 
 
@@ -259,6 +270,7 @@ class Worker:
     def _may_have_lost(self, error: CfsError, object_: str | None = None) -> None:
         """Note what a failed sync says: EIO tells of a loss; else it is all still to be written."""
         assert error.errno != errno.EDQUOT, "what was accepted is not refused later"
+        self.world.explanations.met(error, "sync")
         if error.errno == errno.EIO:
             self.history.lost(self.name, object_)
 
@@ -268,6 +280,7 @@ class Worker:
         try:
             value = await call()
         except FsError as error:
+            self.world.explanations.met(error, f"{object_} {kind}")
             if error.errno == errno.EDQUOT and op.changes:
                 self.history.refused(op)
                 return op
@@ -275,7 +288,9 @@ class Worker:
             self.history.end(op, ("error", error.errno) if expected else None)
             if error.errno == errno.EIO:
                 self.history.lost(self.name, object_)
-        except CfsError:
+        except CfsError as error:
+            if not isinstance(error, Unobserved):
+                self.world.explanations.met(error, f"{object_} {kind}")
             self.history.end(op, None)
         else:
             self.history.end(op, ("ok", value))
@@ -402,13 +417,13 @@ class Worker:
         await self.did("tree", "lookup", (parent, name), looked)
 
     async def _listed(self, ino: int) -> tuple[tuple[bytes, str], ...]:
-        """List a directory at one moment. Raises Unavailable: it came in pieces, as it may."""
+        """List a directory at one moment. Raises Unobserved: it came in pieces, as it may."""
         for _ in range(5):
             entries, pieces = await self._pages(ino)
             if pieces <= 1:
                 break
         else:
-            raise Unavailable("listed in pieces")
+            raise Unobserved("listed in pieces")
         kinds = {stat.S_IFDIR: "d", stat.S_IFLNK: "l", stat.S_IFREG: "f"}
         return tuple(sorted((e.name, kinds[e.kind]) for e in entries))
 
@@ -603,7 +618,7 @@ class Worker:
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise
-        raise FsError(errno.EIO, "replaced too often to be read")
+        raise Unobserved("replaced too often to be read")
 
     # --- locks
 

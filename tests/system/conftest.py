@@ -15,8 +15,8 @@ elif not Path("/dev/fuse").exists():
     REASON = "needs /dev/fuse"
 
 TOGETHER = (
-    "bindings", "locks", "permissions", "posix", "programs", "remount", "two_mounts", "workloads",
-    "s3", "signals", "umount", "chattr",
+    "bindings", "locks", "permissions", "posix", "programs", "races", "remount", "two_mounts",
+    "workloads", "s3", "signals", "umount", "chattr",
 )  # fmt: skip
 """Modules that leave a cluster as they found it, except for files: they come last and share one.
 

@@ -1,0 +1,65 @@
+"""Every EIO, ESTALE and lost operation needs an injected fault that explains it.
+
+The history excuses a client's unsynced changes once the client reports a loss, so without this
+check a loss on a healthy cluster would excuse itself. The chain of explanation is strict:
+
+* A client loses acknowledged changes, or gets EIO or ESTALE, only after its session has expired.
+* A session expires, and an operation fails for want of an answer, only after a fault was injected.
+  The actions of an operator are no faults.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+from cfs.core.errors import CfsError, FsError
+from tests.sim.engine import CURRENT
+
+LOSSES = frozenset({"operation_lost", "data_lost"})
+OPERATOR_ACTIONS = frozenset({
+    "collect", "hand_over", "join", "leave", "level", "meta_join", "profile", "quota", "rebalance",
+    "snapshot",
+})  # fmt: skip
+
+
+class Explanations:
+    """Collects the errors of one run that nothing explains."""
+
+    def __init__(self, trace: Any) -> None:
+        self.violations: list[str] = []
+        self._trace = trace
+        self._expired: set[Any] = set()
+        """The client processes that have lost a session."""
+        trace.listener = self._logged
+
+    def has_expired(self) -> bool:
+        """Return whether the calling client has lost a session."""
+        return CURRENT.get() in self._expired
+
+    def met(self, error: CfsError, what: str) -> None:
+        """Judge an error that an operation of the calling client ended with."""
+        if not isinstance(error, FsError):
+            self._require(f"{what}: {error!r}", explained=self._injected())
+        elif error.errno in {errno.EIO, errno.ESTALE}:
+            self.needs_expiry(f"{what}: {error!r}")
+
+    def needs_expiry(self, what: str) -> None:
+        """Note something that may only happen to a client that has lost its session."""
+        self._require(what, explained=self.has_expired())
+
+    def _logged(self, event: str, fields: str) -> None:
+        if event == "session_expired":
+            self._expired.add(CURRENT.get())
+            self._require(f"{event} {fields}", explained=self._injected())
+        elif event in LOSSES:
+            self.needs_expiry(f"{event} {fields}")
+
+    def _injected(self) -> bool:
+        kinds = (name[6:] for name in self._trace.counts if name.startswith("fault "))
+        return any(kind not in OPERATOR_ACTIONS for kind in kinds)
+
+    def _require(self, what: str, *, explained: bool) -> None:
+        process = CURRENT.get()
+        if not explained and process.up:  # a process that was killed fails as it may
+            self.violations.append(f"no fault explains this at {process.name}: {what}")

@@ -1,0 +1,150 @@
+"""Processes that use inodes while others remove their names, and bystander files beside them.
+
+A kernel looks a name up and uses the inode later, so a client is asked to open, truncate and change
+inodes that have just lost their last name or are being reclaimed. Such a call may find the inode
+gone. But a file that was opened stays usable, and no bystander is lost, unless the client's session
+expired.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import random
+import stat
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import trio
+
+from cfs.core.errors import CfsError, FsError
+from cfs.fs.client.files import Files
+from tests.sim.explanations import Explanations
+
+NAMES = (b"x", b"y")
+RATE = 12.0
+"""Steps a second and process."""
+PAUSES_S = (0.0, 0.0, 0.002, 0.01, 0.02, 0.03)
+"""Between two calls of a step: about what a queued removal takes to reach its shard."""
+ORDINARY = frozenset({errno.ENOENT, errno.EEXIST, errno.ENODATA, errno.ENOSPC, errno.EDQUOT})
+
+
+class Races:
+    """The directories that are raced in, and the bystanders that must be there in the end."""
+
+    def __init__(self, explanations: Explanations) -> None:
+        self.explanations = explanations
+        self.directories: list[int] = []
+        self.bystanders: dict[tuple[int, bytes], bytes] = {}
+
+    async def prepare(self, files: Files, count: int) -> None:
+        for number in range(count):
+            self.directories.append((await files.mkdir(1, b"race%d" % number, 0o755)).ino)
+
+    async def missing(self, files: Files) -> list[str]:
+        """Read every bystander; describe those that are not as they were written."""
+        found = []
+        for (directory, name), data in self.bystanders.items():
+            try:
+                fh = await files.open((await files.lookup(directory, name)).ino, os.O_RDONLY)
+                there: bytes | CfsError = await files.read(fh, 0, len(data) + 1)
+                await files.release(fh)
+            except CfsError as error:
+                there = error
+            if there != data:
+                found.append(f"bystander {name!r} was written and closed, and is now {there!r}")
+        return found
+
+
+class Racer:
+    """One process of one life of a client."""
+
+    def __init__(self, races: Races, files: Files, name: str, directory: int, seed: str) -> None:
+        self.files = files
+        self.name = name
+        self.directory = directory
+        self.written: dict[tuple[int, bytes], bytes] = {}
+        """Its bystanders. They count once the client has closed with its session intact."""
+        self._explanations = races.explanations
+        self._chance = random.Random(f"{seed}/{name}")
+        self._count = 0
+
+    async def run(self, goes_on: Callable[[], bool]) -> None:
+        steps = (self._create, self._remove, self._rename, self._use, self._use, self._bystander)
+        while goes_on():
+            await self._judged(self._chance.choice(steps)())
+            await trio.sleep(self._chance.expovariate(RATE))
+
+    async def _judged(self, call: Awaitable[Any], ordinary: frozenset[int] = ORDINARY) -> None:
+        try:
+            await call
+        except CfsError as error:
+            if not isinstance(error, FsError):
+                self._explanations.met(error, "a race")
+            elif error.errno not in ordinary:
+                self._explanations.needs_expiry(f"a race: {error!r}")
+
+    async def _pause(self) -> None:
+        await trio.sleep(self._chance.choice(PAUSES_S))
+
+    async def _write(self, name: bytes, data: bytes) -> int:
+        fh, attr = await self.files.create_file(self.directory, name, 0o644, os.O_RDWR)
+        await self._with_handle(fh, attr.ino, data)
+        return attr.ino
+
+    async def _with_handle(self, fh: int, ino: int, data: bytes) -> None:
+        async def use() -> None:
+            await self.files.write(fh, 0, data)
+            await self._pause()
+            await self.files.setattr(ino, mode=0o600)
+            await self.files.read(fh, 0, 10)
+            await self.files.flush(fh)
+
+        try:
+            await self._judged(use(), frozenset({errno.ENOSPC, errno.EDQUOT}))
+        finally:
+            await self.files.release(fh)
+
+    async def _create(self) -> None:
+        await self._write(self._chance.choice(NAMES), b"created")
+
+    async def _remove(self) -> None:
+        await self.files.unlink(self.directory, self._chance.choice(NAMES))
+
+    async def _rename(self) -> None:
+        old, new = self._chance.sample(NAMES, 2)
+        await self.files.rename(self.directory, old, self.directory, new)
+
+    async def _use(self) -> None:
+        """Find an inode, mostly remove its name, and then use the inode by its number."""
+        files, name = self.files, self._chance.choice(NAMES)
+        if self._chance.random() < 0.5:
+            ino = await self._write(name, b"short-lived")
+        else:
+            ino = (await files.lookup(self.directory, name)).ino
+        if self._chance.random() < 0.7:
+            with contextlib.suppress(FsError):
+                await files.unlink(self.directory, name)
+        await self._pause()
+        match self._chance.randrange(6):
+            case 0:
+                await files.setattr(ino, size=0)
+            case 1:
+                await files.setxattr(ino, b"user.race", b"1")
+            case 2:
+                await files.link(ino, self.directory, self._chance.choice(NAMES))
+            case _:
+                flags = os.O_RDWR | self._chance.choice((0, os.O_TRUNC))
+                await self._with_handle(await files.open(ino, flags), ino, b"again")
+
+    async def _bystander(self) -> None:
+        self._count += 1
+        name = b"%s.%d" % (self.name.encode(), self._count)
+        fh, _ = await self.files.create_file(self.directory, name, stat.S_IRWXU, os.O_WRONLY)
+        try:
+            await self.files.write(fh, 0, name)
+            await self.files.flush(fh)
+        finally:
+            await self.files.release(fh)
+        self.written[self.directory, name] = name
