@@ -16,7 +16,7 @@ elif not Path("/dev/fuse").exists():
 
 TOGETHER = (
     "bindings", "locks", "permissions", "posix", "programs", "races", "remount", "two_mounts",
-    "workloads", "s3", "signals", "umount", "chattr",
+    "workloads", "s3", "signals", "umount", "chattr", "credentials",
 )  # fmt: skip
 """Modules that leave a cluster as they found it, except for files: they come last and share one.
 

@@ -10,8 +10,8 @@ What Linux checks before it calls a file system (path_resolution(7), `fs/namei.c
 shard checks the directory or inode that an operation names; the directories on the way there are
 checked by whoever walks, name by name. What a descriptor was opened for is decided at open.
 
-Capabilities of others than root are not known here: a process that has CAP_DAC_OVERRIDE but is not
-user 0 gets what its user may.
+Capabilities and user namespaces are not known here. A mount leaves them to the kernel, and names a
+caller only where the kernel's decision is not enough (`cfs.fs.gate.permissions`).
 """
 
 from __future__ import annotations

@@ -62,10 +62,17 @@ Name = tuple[int, bytes]
 """Of an entry: its directory and its name there."""
 WEIGHT = 128
 """Bytes of an operation without what it carries."""
+GROUP_WEIGHT = 5
+"""Bytes of each supplementary group of its caller."""
 
 
 def _nothing(_op: Any) -> tuple[()]:
     return ()
+
+
+def _weight(op: Any) -> int:
+    caller = getattr(op, "caller", None)
+    return WEIGHT if caller is None else WEIGHT + GROUP_WEIGHT * len(caller.groups)
 
 
 def _no_room(_kv: Reader, _op: Any, _sums: estimates.Sums) -> None:
@@ -91,7 +98,7 @@ class Operation(NamedTuple):
     """Inodes of which others give their leases back, though nothing changes that they see."""
     room: Callable[[Reader, Any, estimates.Sums], None] = _no_room
     """Add what it needs of quotas."""
-    weight: Callable[[Any], int] = lambda _op: WEIGHT
+    weight: Callable[[Any], int] = _weight
     """About how many bytes it has in a message."""
     is_reading: Callable[[Any], bool] = lambda _op: False
     """Whether who may only read may send it."""
@@ -169,7 +176,9 @@ OPERATIONS: dict[type[Any], Operation] = {
         renaming.rename, _moved, names=_both_names, leads=_both_names, ends=_new_name
     ),
     SetAttr: _on_inode(attributes.set_attributes, changes=_ino, room=estimates.of_attributes),
-    SetXattr: _on_inode(xattrs.set_xattr, changes=_ino, weight=lambda op: WEIGHT + len(op.value)),
+    SetXattr: _on_inode(
+        xattrs.set_xattr, changes=_ino, weight=lambda op: _weight(op) + len(op.value)
+    ),
     RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
     Protect: _on_inode(protection.protect, changes=_ino),
     Commit: _on_inode(

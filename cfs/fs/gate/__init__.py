@@ -10,6 +10,7 @@ supervisor     what systemd is told when another process takes a mount
 unstored       what a client has not stored yet, told to commands
 orders         what cfs commands ask of a mount, for both
 callers        who a request comes from, with supplementary groups
+permissions    which requests are checked again after the kernel, for both
 errnos         what a kernel is told of an error, for both
 invalidate     makes the kernel drop what it caches
 """

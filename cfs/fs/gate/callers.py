@@ -1,23 +1,24 @@
-"""Who a request of a kernel comes from.
+"""The credentials behind a request of the kernel; `permissions` says when they are needed.
 
-A request says user, group and thread; supplementary groups stand in /proc and are remembered for a
-second: a thread that changes its groups alone, keeping user and group, may be taken for what it was
-that long. The kernel itself checks with what is true at the moment, so this only delays what a
-shard's own check would refuse.
+A request names user, group and thread; supplementary groups are read from /proc and remembered for
+a second. On a connection that allows idmapped mounts, only requests that create an inode name user
+and group: for the others they are read from /proc too, every time.
 
-Root is nobody to check (None), unless the mount is *squashed*: then user 0 and group 0 are
-everywhere nobody's. A thread whose process is not visible from here, in another pid namespace,
-counts without supplementary groups.
+Root is not checked (None), unless the mount is *squashed*: then user 0 and group 0 are nobody's. A
+thread that is not visible from here, in another pid namespace, has no supplementary groups, and
+counts as nobody where the request does not name its user.
 """
 
 from __future__ import annotations
 
+import enum
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypedDict, TypeVar
+from typing import NamedTuple, TypedDict, TypeVar
 
-from cfs.core.api.meta import Caller
+from cfs.core.api.meta import Attr, Caller
 
 ROOT_NODE = 1
 """What a kernel calls the root of a mount."""
@@ -25,22 +26,74 @@ NOBODY = 65_534
 REMEMBERED_S = 1.0
 REMEMBERED_MAX = 1024
 """Threads whose groups are remembered: 12 µs of CPU each to read again."""
-GROUPS_MAX = 256
-"""Groups of a caller that count and travel; the first ones. NFS carries 16."""
+GROUPS_MAX = 65_536
+"""Supplementary groups of a thread at most: Linux's NGROUPS_MAX."""
+NO_ID = (1 << 32) - 1
+"""The user and group of a request that does not name them."""
 
 _Key = tuple[int, int, int]
 _T = TypeVar("_T")
 
 
-def groups_of(pid: int) -> tuple[int, ...]:
-    """Read the supplementary groups of a thread; none when it cannot be seen."""
+class Capability(enum.IntEnum):
+    """Bit numbers of linux/capability.h."""
+
+    FSETID = 4
+    LINUX_IMMUTABLE = 9
+    SYS_ADMIN = 21
+
+
+class Thread(NamedTuple):
+    """The credentials of a thread, as /proc shows them."""
+
+    pid: int
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    capabilities: int
+
+    def has(self, capability: Capability, over: Attr | None = None) -> bool:
+        """Tell whether the thread has a capability on the host or, if given, `over` an inode.
+
+        A capability in a user namespace counts for inodes whose owner is mapped there.
+        """
+        if not self.capabilities >> capability & 1:
+            return False
+        if over is None:
+            return self._mapped("uid") == [range(NO_ID)]
+        owner = {"uid": over.uid, "gid": over.gid}
+        return all(any(owner[kind] in ids for ids in self._mapped(kind)) for kind in owner)
+
+    def _mapped(self, kind: str) -> list[range]:
+        try:
+            lines = Path(f"/proc/{self.pid}/{kind}_map").read_bytes().splitlines()
+        except OSError:
+            return []
+        rows = (map(int, line.split()) for line in lines)
+        return [range(first, first + count) for _, first, count in rows]
+
+
+def read_thread(pid: int) -> Thread | None:
+    """Read the file system ids, groups and capabilities of a thread; None: it is not visible."""
     try:
+        if Path("/proc/self").readlink().name != str(os.getpid()):
+            return None  # this /proc belongs to another pid namespace: the numbers mean others
         status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
-        return ()
-    _, found, rest = status.partition(b"\nGroups:")
-    words = rest.partition(b"\n")[0].split() if found else []
-    return tuple(int(word) for word in words[:GROUPS_MAX])
+        return None
+
+    def words(key: bytes) -> list[bytes]:
+        return status.partition(b"\n%s:" % key)[2].partition(b"\n")[0].split()
+
+    uid, gid = int(words(b"Uid")[-1]), int(words(b"Gid")[-1])
+    groups = tuple(map(int, words(b"Groups")[:GROUPS_MAX]))
+    return Thread(pid, uid, gid, groups, int(words(b"CapEff")[0], 16))
+
+
+def groups_of(pid: int) -> tuple[int, ...]:
+    """Read the supplementary groups of a thread; none when it cannot be seen."""
+    thread = read_thread(pid)
+    return () if thread is None else thread.groups
 
 
 class Maker(TypedDict):
@@ -65,6 +118,12 @@ class Callers:
 
     def of(self, uid: int, gid: int, pid: int) -> Caller | None:
         """Give whose rights count for a request; None: root's, nothing is checked."""
+        if uid == NO_ID:
+            thread = read_thread(pid)
+            if thread is None:
+                return Caller(NOBODY, NOBODY)
+            uid, gid = thread.uid, thread.gid
+            self._known.pop((uid, gid, pid), None)
         if not uid:
             return Caller(NOBODY, NOBODY) if self.squash else None
         key = uid, gid, pid

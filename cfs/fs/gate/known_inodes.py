@@ -12,12 +12,16 @@ A READ that is answered short leaves a last page that the kernel fills up with z
 Linux takes in that a file is longer before it drops that page, and whoever reads at that moment
 gets the zeroes for what was written there. So the page has to go before the kernel hears of a size
 beyond it.
+
+The owner and the sticky bit that the kernel was last told are kept for `permissions`.
 """
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Callable, Iterable
 
+from cfs.core.api.meta import Attr
 from cfs.fs.client.buffers.unlinked import Unlinked
 
 
@@ -25,7 +29,8 @@ class Inodes:
     """Kernel-side state, by inode number."""
 
     __slots__ = (
-        "_counts", "_kept", "_readers", "_root", "ends", "on_forget", "tainted", "writes_back",
+        "_counts", "_kept", "_owners", "_readers", "_root", "ends", "on_forget", "reowned",
+        "sticky", "tainted", "writes_back",
     )  # fmt: skip
 
     def __init__(self, root: int = 1) -> None:
@@ -37,6 +42,11 @@ class Inodes:
         """From where on a page may hold zeroes of the kernel's own, by inode."""
         self._readers: dict[int, int] = {}
         """The one thread that has read those pages, by inode; 0: several, or who is not known."""
+        self._owners: dict[int, int] = {}
+        """User and group in one number, by inode; root's are left out."""
+        self.reowned: set[int] = set()
+        """Inodes that another client gave to a new owner while the kernel knew them."""
+        self.sticky: set[int] = set()
         self.writes_back = False
         """The kernel writes back by itself, and believes nobody else about sizes."""
         self.on_forget: Callable[[int], None] = lambda _ino: None
@@ -66,6 +76,26 @@ class Inodes:
                 self.ends.pop(ino, None)
                 self._readers.pop(ino, None)
                 self.on_forget(ino)
+                self._owners.pop(ino, None)
+                self.reowned.discard(ino)
+                self.sticky.discard(ino)
+
+    def shown(self, attr: Attr, *, set_here: bool = False) -> None:
+        """Note attributes that the kernel is given; `set_here`: it has asked for this change."""
+        ino, owner = attr.ino, attr.uid << 32 | attr.gid
+        before = self._owners.get(ino, 0)
+        if before != owner:
+            self._owners[ino] = owner
+            if before and not set_here:
+                self.reowned.add(ino)
+        if attr.mode & stat.S_ISVTX:
+            self.sticky.add(ino)
+        elif self.sticky:
+            self.sticky.discard(ino)
+
+    def has_owner(self, attr: Attr) -> bool:
+        """Tell whether the kernel knows an inode, and was last told this user and group."""
+        return self.known(attr.ino) and self._owners.get(attr.ino, 0) == attr.uid << 32 | attr.gid
 
     def ended(self, ino: int, end: int, reader: int = 0) -> None:
         """Note that the kernel has a page that is filled up with zeroes from `end` on."""

@@ -13,6 +13,8 @@ from __future__ import annotations
 import errno
 import functools
 import stat
+from struct import Struct
+from typing import TypedDict
 
 import trio
 
@@ -21,9 +23,10 @@ from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.gate.invalidate import PAGE
 from cfs.fs.gate.kernel import message
-from cfs.fs.gate.kernel.flags import GETATTR_FH, Fattr
+from cfs.fs.gate.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, done
+from cfs.fs.gate.permissions import Origin
 
 BLOCK = 4096
 NAME_BYTES_MAX = 255
@@ -38,10 +41,25 @@ _ATIME, _MTIME = int(Fattr.ATIME), int(Fattr.MTIME)
 _ATIME_NOW, _MTIME_NOW = int(Fattr.ATIME_NOW), int(Fattr.MTIME_NOW)
 _FH, _KILL = int(Fattr.FH), int(Fattr.KILL_SUIDGID)
 _SET_IDS = stat.S_ISUID | stat.S_ISGID
+_SETXATTR_EXT = Struct("=I4x")
+
+
+class _Values(TypedDict):
+    """The values of a SETATTR other than the size, as `Files.setattr` takes them."""
+
+    mode: int | None
+    uid: int | None
+    gid: int | None
+    atime_ns: int | None
+    mtime_ns: int | None
+    now: bool
 
 
 class Attributes(Handlers):
     """Attribute handlers."""
+
+    extended_setxattr = False
+    """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
 
     def getattr(self, request: Request) -> Answer:
         """GETATTR."""
@@ -49,6 +67,7 @@ class Attributes(Handlers):
         if not self.invalidator.pending(ino):
             attr = self.files.try_getattr(ino)
             if attr is not None and not self.invalidator.hides(ino, attr.size):
+                self.inodes.shown(attr)
                 return message.attributes(attr, self.files.trust_left_s(ino))
         flags, _, fh = request.fields
         return self._getattr(ino, fh if flags & GETATTR_FH else None)
@@ -90,65 +109,70 @@ class Attributes(Handlers):
     async def _statx(self, ino: int) -> bytes:
         attr = await self._settled(ino)
         await self.invalidator.grown(ino, attr.size)
+        self.inodes.shown(attr)
         return message.statx(attr, self.attr_s(ino))
 
     def setattr(self, request: Request) -> Answer:
         """SETATTR."""
-        ino, valid, caller = request.node, request.fields[0], self.caller(request)
+        ino, valid = request.node, request.fields[0]
+        values = self._values(request.fields)
         plain = valid & _SETTABLE and not valid & _SIZE
         if valid & _OWNER:  # which takes privileges away, where there are any
             plain = plain and not valid & _MODE and not self.privileged(ino, ids=True)
-        changed = self._try_setattr(ino, request.fields, caller) if plain else None
-        if changed is not None:
-            return self.told(changed, functools.partial(self.attributes, changed))
-        return self._setattr(ino, request.fields, caller)
+        if plain and self.permissions.is_decided(ino, values["mode"]):
+            changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
+            if changed is not None:
+                return self.told(
+                    changed, functools.partial(self.attributes, changed, set_here=True)
+                )
+        return self._setattr(request, values)
 
-    def _try_setattr(self, ino: int, fields: tuple[int, ...], caller: Caller | None) -> Attr | None:
-        """Set all but the size at once, if nothing has to be waited for."""
+    def _values(self, fields: tuple[int, ...]) -> _Values:
         valid, _, _, _, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
         now = self.files.client.clock.time_ns()
-        return self.files.try_setattr(
-            ino,
-            mode=stat.S_IMODE(mode) if valid & _MODE else None,
-            uid=uid if valid & _UID else None,
-            gid=gid if valid & _GID else None,
-            atime_ns=_stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
-            mtime_ns=_stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
-            now=_of_now(valid),
-            caller=caller,
-        )
+        return {
+            "mode": stat.S_IMODE(mode) if valid & _MODE else None,
+            "uid": uid if valid & _UID else None,
+            "gid": gid if valid & _GID else None,
+            "atime_ns": _stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
+            "mtime_ns": _stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
+            "now": _of_now(valid),
+        }
 
-    async def _setattr(self, ino: int, fields: tuple[int, ...], caller: Caller | None) -> bytes:
-        valid, _, fh, size, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
+    async def _setattr(self, request: Request, values: _Values) -> bytes:
+        ino, (valid, _, fh, size, *_) = request.node, request.fields
+        permissions = self.permissions
         if self.inodes.writes_back and valid & _SETTABLE == _MTIME:
             # the kernel stores the time of earlier writes; a refusal would fail close and fsync
             attr = await self.files.getattr(ino)
             if attr.protection is not None and stat.S_ISREG(attr.mode):
                 return self.attributes(attr)
+        squash = permissions.callers.squash
         owner = bool(valid & _OWNER or not valid & _SETTABLE)
-        kill = valid & _SIZE and (valid & _KILL or self.replies.callers.squash)
-        if valid & _FH and valid & _SIZE and self.files.handle(fh).writes:
-            caller = None  # decided when it was opened
-        now = self.files.client.clock.time_ns()
-        changed = await self.files.setattr(
-            ino,
-            mode=stat.S_IMODE(mode) if valid & _MODE else None,
-            uid=uid if valid & _UID else None,
-            gid=gid if valid & _GID else None,
-            size=size if valid & _SIZE else None,
-            atime_ns=_stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
-            mtime_ns=_stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
-            now=_of_now(valid),
-            drop_ids=bool(owner or kill),
-            caller=caller,
-        )
+        drop_ids = bool(owner or (valid & _SIZE and (valid & _KILL or squash)))
+
+        async def change(caller: Caller | None) -> Attr:
+            new_size = size if valid & _SIZE else None
+            return await self.files.setattr(
+                ino, **values, size=new_size, drop_ids=drop_ids, caller=caller
+            )
+
+        if drop_ids and not squash:
+            await permissions.drop_group_id(request, ino)
+        if valid & _SIZE:
+            opened = valid & _FH and self.files.handle(fh).writes  # and so decided then
+            changed = await change(None if opened else self.caller(request))
+        else:
+            changed = await permissions.as_owner(
+                request, ino, change, mode=values["mode"], uid=values["uid"], gid=values["gid"]
+            )
         if valid & _SIZE:
             await self.around.over(ino)
             self.inodes.cut(ino, size)
         if owner or valid & _SIZE:
             await self._strip_capability(changed)
         await self.invalidator.grown(ino, changed.size)
-        return self.attributes(changed)
+        return self.attributes(changed, set_here=True)
 
     # --- privileges
 
@@ -159,15 +183,16 @@ class Attributes(Handlers):
             return True
         return (ids and bool(node.attr.mode & _SET_IDS)) or access.CAPABILITY in node.xattr_names
 
-    async def strip(self, ino: int, *, ids: bool, caller: Caller | None = None) -> None:
-        """Take a file's capabilities, and with `ids` its set-id bits, away.
+    async def strip(self, ino: int, writer: Origin | None = None) -> None:
+        """Take a file's capabilities away and, for an unprivileged `writer`, its set-id bits.
 
-        Set-group-id of what its group may not execute stays if `caller` is in that group.
+        Set-group-id of what its group may not execute stays if the writer is in that group.
         """
         attr = await self.files.getattr(ino)
         await self._strip_capability(attr)
-        if ids and attr.mode & _SET_IDS and not stat.S_ISDIR(attr.mode):
-            await self.files.setattr(ino, drop_ids=True, caller=caller)
+        if writer is not None and attr.mode & _SET_IDS and not stat.S_ISDIR(attr.mode):
+            await self.permissions.drop_group_id(writer, ino)
+            await self.files.setattr(ino, drop_ids=True)
 
     async def _strip_capability(self, attr: Attr) -> None:
         ino, name = attr.ino, access.CAPABILITY
@@ -193,27 +218,41 @@ class Attributes(Handlers):
 
     def listxattr(self, request: Request) -> Answer:
         """LISTXATTR."""
-        size, ino = request.fields[0], request.node
-        caller = self.caller(request)
-        names = self.files.try_listxattr(ino, caller=caller)
-        return self._listxattr(ino, size, caller) if names is None else _sized(_joined(names), size)
+        names = self.files.try_listxattr(request.node)
+        return self._listxattr(request) if names is None else self._listed(request, names)
 
-    async def _listxattr(self, ino: int, size: int, caller: Caller | None) -> bytes:
-        return _sized(_joined(await self.files.listxattr(ino, caller=caller)), size)
+    async def _listxattr(self, request: Request) -> bytes:
+        return self._listed(request, await self.files.listxattr(request.node))
+
+    def _listed(self, request: Request, names: frozenset[bytes]) -> bytes:
+        return _sized(_joined(self.permissions.visible(request, names)), request.fields[0])
 
     def setxattr(self, request: Request) -> Answer:
         """SETXATTR."""
-        (size, flags), name = request.fields, request.names[0]
-        if size > len(request.data):
+        (size, flags), name, data = request.fields, request.names[0], bytes(request.data)
+        drops = None
+        if self.extended_setxattr:
+            body = name + b"\0" + data
+            drops = bool(_SETXATTR_EXT.unpack_from(body)[0] & SETXATTR_ACL_KILL_SGID)
+            name, _, data = body[_SETXATTR_EXT.size :].partition(b"\0")
+        if size > len(data):
             raise FsError(errno.EINVAL)
         access.check_namespace(name)
-        value, caller = bytes(request.data[:size]), self.caller(request)
-        return done(self.files.setxattr(request.node, name, value, flags, caller=caller))
+        ino, value = request.node, data[:size]
+
+        async def change(caller: Caller | None) -> None:
+            await self.files.setxattr(ino, name, value, flags, caller=caller)
+
+        return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
 
     def removexattr(self, request: Request) -> Answer:
         """REMOVEXATTR."""
-        name, caller = request.names[0], self.caller(request)
-        return done(self.files.removexattr(request.node, name, caller=caller))
+        ino, name = request.node, request.names[0]
+
+        async def change(caller: Caller | None) -> None:
+            await self.files.removexattr(ino, name, caller=caller)
+
+        return done(self.permissions.change_xattr(request, ino, name, change))
 
     # --- the file system
 

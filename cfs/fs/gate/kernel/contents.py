@@ -30,6 +30,7 @@ from cfs.fs.gate.kernel.flags import (
 )
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, Later, Replies, done
+from cfs.fs.gate.permissions import Origin
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -87,11 +88,11 @@ class Contents(Handlers):
             raise FsError(errno.ESTALE) from error
 
     async def _open(self, ino: int, flags: int, how: int, caller: Caller | None) -> bytes:
-        ids = self.replies.callers.squash or bool(how & OPEN_KILL_SUIDGID)
+        ids = self.permissions.callers.squash or bool(how & OPEN_KILL_SUIDGID)
         fh = await self.files.open(ino, flags, caller=caller, drop_ids=ids)
         if flags & os.O_TRUNC:
             self.inodes.cut(ino, 0)
-            await self.strip(ino, ids=False)
+            await self.strip(ino)
         if flags & _CHANGING:
             await self.around.over(ino)
         return self._opened(fh, ino, flags)
@@ -100,7 +101,7 @@ class Contents(Handlers):
         """CREATE."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
-        maker = self.maker(request)
+        maker = self.maker(request, mode)
         made = self.files.try_create_file(
             request.node, request.names[0], mode, flags, umask=umask, **maker
         )
@@ -108,23 +109,22 @@ class Contents(Handlers):
             fh, attr = made
             entry = self.entry(attr, request.node, request.names[0])
             return entry + self._opened(fh, attr.ino, flags)
-        return self._create(request.node, request.names[0], mode, flags, umask, maker)
+        return self._create(request, mode, flags, umask)
 
     def tmpfile(self, request: Request) -> Answer:
         """TMPFILE: a file without a name."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
-        return self._tmpfile(request.node, mode, flags, umask, self.maker(request))
+        return self._tmpfile(request.node, mode, flags, umask, self.maker(request, mode))
 
     async def _tmpfile(self, parent: int, mode: int, flags: int, umask: int, maker: Maker) -> bytes:
         fh, attr = await self.files.create_unnamed(parent, mode, flags, umask=umask, **maker)
         opened = self._opened(fh, attr.ino, flags)
         return self.entry(attr, parent, b"") + opened
 
-    async def _create(
-        self, parent: int, name: bytes, mode: int, flags: int, umask: int, maker: Maker
-    ) -> bytes:
-        fh, attr = await self.files.create_file(parent, name, mode, flags, umask=umask, **maker)
+    async def _create(self, request: Request, mode: int, flags: int, umask: int) -> bytes:
+        parent, name = request.node, request.names[0]
+        fh, attr = await self.permissions.create_file(request, (parent, name), mode, flags, umask)
         await self.around.over(attr.ino)  # somebody else may have made it
         opened = self._opened(fh, attr.ino, flags)
         return self.entry(attr, parent, name) + opened
@@ -156,7 +156,7 @@ class Contents(Handlers):
             raise FsError(errno.EINVAL)
         ino = request.node
         placed = flags & WRITE_CACHE != 0
-        ids = flags & WRITE_KILL_SUIDGID != 0 or self.replies.callers.squash
+        ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
         if not self.privileged(ino, ids=ids):
             written = self.files.try_write(fh, offset, data, self.landing, placed=placed)
             if written is not None:
@@ -166,10 +166,9 @@ class Contents(Handlers):
                 ):
                     return self._shown(ino, fh, answer)
                 return answer
-        caller = self.caller(request) if ids else None
         held = self.landing.keep(size) or bytes(data)
         return self._write(
-            ino, fh, offset, held, placed=placed, ids=ids, caller=caller, opened=opened
+            ino, fh, offset, held, placed=placed, ids=ids, origin=request, opened=opened
         )
 
     def _is_hidden(self, ino: int, fh: int, end: int, opened: int) -> bool:
@@ -197,13 +196,13 @@ class Contents(Handlers):
         *,
         placed: bool,
         ids: bool,
-        caller: Caller | None,
+        origin: Origin,
         opened: int,
     ) -> bytes:
         self.invalidator.write_begins(ino)
         try:
             if self.privileged(ino, ids=ids):
-                await self.strip(ino, ids=ids, caller=caller)
+                await self.strip(ino, origin if ids else None)
             written = await self.files.write(fh, offset, data, placed=placed)
         finally:
             self.invalidator.write_ends(ino)

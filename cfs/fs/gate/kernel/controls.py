@@ -19,6 +19,7 @@ import structlog
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError, Malformed, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.gate.callers import Capability
 from cfs.fs.gate.kernel import file_flags
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.replies import Answer, Handlers
@@ -56,28 +57,31 @@ class Controls(Handlers):
         if command == SYNC:
             return self._sync()
         if command == ORDER and len(request.data) == BUFFER_BYTES:
-            return self._order(request.node, self.caller(request), bytes(request.data))
+            caller = self.permissions.credentials(request)  # the kernel checks no ioctl
+            return self._order(request.node, caller, bytes(request.data))
         if command in file_flags.GETTERS:
             return self._get_flags(request.node, file_flags.GETTERS[command])
         if command in file_flags.SETTERS:
             flags = file_flags.decode(file_flags.SETTERS[command], request.data)
-            return self._set_flags(request.node, flags, self.caller(request))
+            # the kernel has compared with attributes that another client may have changed since
+            may = self.permissions.has_capability(request, Capability.LINUX_IMMUTABLE)
+            return self._set_flags(request.node, flags, may=may)
         raise FsError(errno.ENOTTY)
 
     async def _get_flags(self, ino: int, layout: file_flags.Layout) -> bytes:
         protection = await self.files.retention.get(ino)
         return _OUT.pack(0, 0, 0, 0) + file_flags.encode(layout, protection)
 
-    async def _set_flags(self, ino: int, flags: tuple[bool, bool], caller: Caller | None) -> bytes:
+    async def _set_flags(self, ino: int, flags: tuple[bool, bool], *, may: bool) -> bytes:
         before = await self.files.retention.get(ino)
         if flags != (before.immutable, before.append_only):
+            if not may:
+                raise FsError(errno.EPERM)
             if stat.S_ISREG((await self.files.getattr(ino)).mode):
                 await self.invalidator.invalidate(ino)  # the kernel writes its dirty pages back
                 await self.invalidator.settled(ino)
             try:
-                await self.files.retention.set_flags(
-                    ino, immutable=flags[0], append_only=flags[1], caller=caller
-                )
+                await self.files.retention.set_flags(ino, immutable=flags[0], append_only=flags[1])
             except Refused as error:
                 if error.detail.get("reason") != "level":
                     raise

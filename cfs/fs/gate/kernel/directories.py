@@ -232,6 +232,7 @@ class Directories(Handlers):
             entry = NO_ENTRY
             if not self.invalidator.hides(ino, attr.size):
                 self.inodes.looked_up(ino)
+                self.inodes.shown(attr)
                 name_s = self.entries.give(parent, name, left_s, raced=None)
                 entry = message.entry(attr, name_s, self.attr_s(ino))
             page.add(ino, listed.cookie, listed.kind, name, entry)

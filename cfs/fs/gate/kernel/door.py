@@ -37,6 +37,8 @@ _LOG = structlog.get_logger()
 SOCKET = "mount.sock"
 _FORMAT = Format("the state of a mount", "its daemon keeps the mount, which goes on")
 FORMAT = _FORMAT.version
+IDMAP_FEATURE = "idmap"
+"""A daemon can serve requests that do not name their user (`Init.ALLOW_IDMAP`)."""
 """Of `State`; a taker of another format is refused, the mount goes on."""
 STATE_BYTES_MAX = 1 << 30
 ANSWER_S = 30.0
@@ -71,6 +73,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     format: int
     takes_requests: bool = False
     """It heeds `State.unanswered`; older daemons do not."""
+    features: str = ""
+    """Further abilities, separated by spaces."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
@@ -160,7 +164,7 @@ async def take(directory: Path) -> Taken:
         try:
             with reachable(directory, SOCKET) as short:
                 await door.connect(short)
-            await _send(door, Hello(FORMAT, takes_requests=True))
+            await _send(door, Hello(FORMAT, takes_requests=True, features=IDMAP_FEATURE))
             with trio.fail_after(PATIENCE_S + ANSWER_S):
                 try:
                     reply, descriptors = await _receive(door, Reply)

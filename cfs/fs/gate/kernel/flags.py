@@ -26,10 +26,12 @@ class Init(IntFlag):
     MAX_PAGES = 1 << 22
     CACHE_SYMLINKS = 1 << 23
     HANDLE_KILLPRIV_V2 = 1 << 28
+    SETXATTR_EXT = 1 << 29
     INIT_EXT = 1 << 30
     HAS_EXPIRE_ONLY = 1 << 35
     HAS_RESEND = 1 << 39
     DIRECT_IO_ALLOW_MMAP = 1 << 36
+    ALLOW_IDMAP = 1 << 40
 
 
 class Fopen(IntFlag):
@@ -67,3 +69,4 @@ RELEASE_FLOCK_UNLOCK = 1 << 1
 FSYNC_DATA = 1 << 0
 LOCK_FLOCK = 1 << 0
 """Of GETATTR, of OPEN and CREATE, of WRITE (two), of RELEASE, of FSYNC, of the locks."""
+SETXATTR_ACL_KILL_SGID = 1 << 0

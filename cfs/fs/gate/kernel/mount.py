@@ -22,7 +22,7 @@ from cfs.fs.gate.attachment import MountOptions, abort, device_of, raise_readahe
 from cfs.fs.gate.callers import ROOT_NODE, Callers, outward
 from cfs.fs.gate.invalidate import Invalidator
 from cfs.fs.gate.kernel import narrowed
-from cfs.fs.gate.kernel.door import PATIENCE_S, Door, Hello, State, Taken
+from cfs.fs.gate.kernel.door import IDMAP_FEATURE, PATIENCE_S, Door, Hello, State, Taken
 from cfs.fs.gate.kernel.entries import Entries
 from cfs.fs.gate.kernel.flags import Init
 from cfs.fs.gate.kernel.measured import Meter
@@ -30,7 +30,7 @@ from cfs.fs.gate.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gate.kernel.notify import Notifier
 from cfs.fs.gate.kernel.operations import Operations
 from cfs.fs.gate.kernel.relay import Relay
-from cfs.fs.gate.kernel.session import LOCKS, WANTED
+from cfs.fs.gate.kernel.session import IDMAP, LOCKS, WANTED
 from cfs.fs.gate.known_inodes import Inodes
 
 _LOG = structlog.get_logger()
@@ -113,8 +113,10 @@ def build(
         inodes, outward(options.root, notifier.drop), entries.end, notifier.store
     )
     operations = Operations(files, inodes, invalidator, entries)
-    operations.replies.callers = Callers(squash=options.root_squash)
+    operations.replies.permissions.callers = Callers(squash=options.root_squash)
     wanted = WANTED | LOCKS if hasattr(files, "setlk") else WANTED
+    if not options.root_squash:  # which needs the user of every request
+        wanted = wanted | IDMAP
     if options.exclusive:
         wanted = wanted | Init.WRITEBACK_CACHE
     table = operations.table()
@@ -165,6 +167,11 @@ class Leaving:
         """
         deadline = trio.current_time() + PATIENCE_S
         operations = self._operations
+        if operations.flags & Init.ALLOW_IDMAP and IDMAP_FEATURE not in taker.features.split():
+            raise Refused(
+                "the new daemon's version cannot serve a mount that allows id mappings; "
+                "unmount and mount again"
+            )
         await self._session.settle(deadline)
         unanswered = self._session.unanswered
         if unanswered and not taker.takes_requests and not operations.flags & Init.HAS_RESEND:

@@ -14,7 +14,8 @@ from cfs.fs.client.numbers import PAST
 from cfs.fs.gate.kernel import message, whiteout
 from cfs.fs.gate.kernel.message import FORGET_ONE, Request
 from cfs.fs.gate.kernel.reopening import RETRY_S
-from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers, done
+from cfs.fs.gate.kernel.replies import DONE, Answer, Handlers
+from cfs.fs.gate.permissions import Name
 
 _RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
 
@@ -113,7 +114,7 @@ class Names(Handlers):
     def mknod(self, request: Request) -> Answer:
         """MKNOD."""
         mode, rdev, umask, _ = request.fields
-        parent, name, maker = request.node, request.names[0], self.maker(request)
+        parent, name, maker = request.node, request.names[0], self.maker(request, mode)
         making = self.files.mknod(parent, name, mode, rdev, umask=umask, **maker)
         return self._made(making, parent, name)
 
@@ -138,17 +139,26 @@ class Names(Handlers):
 
     def unlink(self, request: Request) -> Answer:
         """UNLINK."""
-        caller = self.caller(request)
-        if self.files.try_unlink(request.node, request.names[0], caller=caller):
+        name, caller = (request.node, request.names[0]), self.caller(request)
+        if self._is_decided(name) and self.files.try_unlink(*name, caller=caller):
             return DONE
-        return done(self.files.unlink(request.node, request.names[0], caller=caller))
+        return self._remove(request, functools.partial(self.files.unlink, *name), name)
 
     def rmdir(self, request: Request) -> Answer:
         """RMDIR."""
-        caller = self.caller(request)
-        if self.files.try_rmdir(request.node, request.names[0], caller=caller):
+        name, caller = (request.node, request.names[0]), self.caller(request)
+        if self._is_decided(name) and self.files.try_rmdir(*name, caller=caller):
             return DONE
-        return done(self.files.rmdir(request.node, request.names[0], caller=caller))
+        return self._remove(request, functools.partial(self.files.rmdir, *name), name)
+
+    def _is_decided(self, *names: Name) -> bool:
+        return not self.inodes.sticky or self.permissions.is_removal_decided(*names)
+
+    async def _remove(
+        self, request: Request, remove: Callable[..., Awaitable[None]], *names: Name
+    ) -> bytes:
+        await remove(caller=await self.permissions.remover(request, *names))
+        return DONE
 
     def rename(self, request: Request) -> Answer:
         """RENAME."""
@@ -159,20 +169,19 @@ class Names(Handlers):
         new_parent, flags, _ = request.fields
         if flags & ~RENAME_NOREPLACE == whiteout.WHITEOUT:
             move = request.node, request.names[0], new_parent, request.names[1]
-            aside, caller, maker = (
-                b".whiteout-%d" % request.unique, self.caller(request), self.maker(request)
+            moving = functools.partial(
+                whiteout.move, self.files, move, flags, aside=b".whiteout-%d" % request.unique,
+                maker=self.maker(request),
             )  # fmt: skip
-            return done(
-                whiteout.move(self.files, move, flags, aside=aside, caller=caller, maker=maker)
-            )
+            return self._remove(request, moving, move[:2], move[2:])
         if flags & ~_RENAME:
             raise FsError(errno.EINVAL)
         return self._rename(request, new_parent, flags)
 
     def _rename(self, request: Request, new_parent: int, flags: int) -> Answer:
         move = request.node, request.names[0], new_parent, request.names[1]
-        caller = self.caller(request)
-        if not self.files.try_rename(*move, flags, caller=caller):
-            return done(self.files.rename(*move, flags, caller=caller))
+        names, caller = (move[:2], move[2:]), self.caller(request)
+        if not (self._is_decided(*names) and self.files.try_rename(*move, flags, caller=caller)):
+            return self._remove(request, functools.partial(self.files.rename, *move, flags), *names)
         self.entries.moved(*move)
         return DONE

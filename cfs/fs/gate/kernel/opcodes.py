@@ -16,6 +16,7 @@ Structures and their fields in order:
     RELEASE, RELEASEDIR  fh, flags, release flags, lock owner
     FLUSH        fh, -, -, lock owner                 FSYNC, FSYNCDIR  fh, flags, -
     SETXATTR     size, flags                          GETXATTR, LISTXATTR  size, -
+                 with SETXATTR_EXT two more words precede the name: setxattr flags, -
     INIT         major, minor, max readahead, flags; then, since 7.36, flags2 and eleven words
     GETLK, SETLK, SETLKW  fh, owner, start, end, kind, pid, flags, -
     ACCESS       mask, -                              INTERRUPT  unique

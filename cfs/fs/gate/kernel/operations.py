@@ -48,11 +48,16 @@ class Operations:
         """Take in what kernel and daemon have agreed on."""
         self.flags = flags
         replies, contents = self.replies, self._contents
+        permissions = replies.permissions
+        permissions.kernel_strips_group_id = bool(flags & Init.ALLOW_IDMAP)  # Linux 6.0 and 6.12
+        self._attributes.extended_setxattr = bool(flags & Init.SETXATTR_EXT)
         contents.drops_first = bool(flags & Init.DIRECT_IO_ALLOW_MMAP)  # both came with Linux 6.6
         replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
         contents.open_flags = ~os.O_APPEND if replies.inodes.writes_back else -1
         # the kernel lets root pass where a squashed one must not
-        replies.entries.enabled = bool(flags & Init.HAS_EXPIRE_ONLY and not replies.callers.squash)
+        replies.entries.enabled = bool(
+            flags & Init.HAS_EXPIRE_ONLY and not permissions.callers.squash
+        )
 
     def table(self) -> dict[int, Handler]:
         """Give the handlers by opcode. What has none is answered ENOSYS."""

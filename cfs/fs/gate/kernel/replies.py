@@ -18,9 +18,9 @@ from typing import Any
 
 import trio
 
-from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.meta import Attr
 from cfs.fs.client.files import Files
-from cfs.fs.gate.callers import Callers, Maker
+from cfs.fs.gate.callers import Callers
 from cfs.fs.gate.invalidate import Invalidator
 from cfs.fs.gate.kernel import message
 from cfs.fs.gate.kernel.around import Around
@@ -28,6 +28,7 @@ from cfs.fs.gate.kernel.entries import Entries
 from cfs.fs.gate.kernel.message import Request
 from cfs.fs.gate.kernel.reopening import Reopening
 from cfs.fs.gate.known_inodes import Inodes
+from cfs.fs.gate.permissions import Permissions
 
 Later = Coroutine[Any, Any, bytes]
 Answer = bytes | Later | None
@@ -52,23 +53,12 @@ class Replies:
         self.invalidator = invalidator
         self.entries = entries
         self.around = Around(files, invalidator)
-        self.callers = Callers()
+        self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
         self._unleased: dict[int, float] = {}
         """When attributes that do not live in the kernel were last given, by inode."""
         self.root = 0
         """The root's inode, when the mount shows only what is below it."""
-
-    def caller(self, request: Request) -> Caller | None:
-        """Give whose rights count; None: nothing is checked."""
-        return self.callers.of(request.uid, request.gid, request.pid)
-
-    def maker(self, request: Request) -> Maker:
-        """Give whose what is made becomes."""
-        caller = self.callers.of(request.uid, request.gid, request.pid)
-        if caller is None:
-            return {"uid": request.uid, "gid": request.gid, "caller": None}
-        return {"uid": caller.uid, "gid": caller.gid, "caller": caller}
 
     def attr_s(self, ino: int) -> float:
         """Give the lifetime of attributes that the kernel is about to be given, seconds."""
@@ -100,6 +90,7 @@ class Replies:
         ino = attr.ino
         raced = asker if asker is not None and self.inodes.known(ino) else None
         self.inodes.looked_up(ino)
+        self.inodes.shown(attr)
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def told(self, attr: Attr, answer: Callable[[], bytes]) -> Answer:
@@ -112,8 +103,9 @@ class Replies:
         await self.invalidator.grown(attr.ino, attr.size)
         return answer()
 
-    def attributes(self, attr: Attr) -> bytes:
-        """Encode attributes."""
+    def attributes(self, attr: Attr, *, set_here: bool = False) -> bytes:
+        """Encode attributes; `set_here`: they answer a SETATTR."""
+        self.inodes.shown(attr, set_here=set_here)
         return message.attributes(attr, self.attr_s(attr.ino))
 
 
@@ -128,7 +120,8 @@ class Handlers:
         self.entries = replies.entries
         self.around = replies.around
         self.reopening = replies.reopening
-        self.caller, self.maker = replies.caller, replies.maker
+        self.permissions = replies.permissions
+        self.caller, self.maker = self.permissions.caller, self.permissions.maker
         self.attr_s, self.attributes = replies.attr_s, replies.attributes
         self.entry, self.told = replies.entry, replies.told
 

@@ -63,6 +63,8 @@ ends with the lease, before it reads from its pages. DONT_MASK: an inherited acc
 instead of the umask. WRITEBACK_CACHE is for exclusive mounts only:
 docs/design/mount.md."""
 LOCKS = Init.POSIX_LOCKS | Init.FLOCK_LOCKS
+IDMAP = Init.ALLOW_IDMAP | Init.SETXATTR_EXT
+"""Both or neither: either keeps older software from taking the mount over."""
 
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
 _READING_ENDS = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
@@ -85,6 +87,8 @@ def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[b
     if flags & Init.INIT_EXT and len(more) >= 4:
         flags |= int.from_bytes(more[:4], "little") << 32
     agreed = flags & wanted
+    if not agreed & Init.ALLOW_IDMAP:
+        agreed &= ~int(IDMAP)
     answer = _INIT_OUT.pack(
         MAJOR, min(minor, MINOR), readahead, agreed & 0xFFFFFFFF, BACKGROUND, BACKGROUND * 3 // 4,
         WRITE_BYTES_MAX, 1, PAGES_MAX, 0, agreed >> 32, 0, 0,

@@ -3,7 +3,7 @@
 What the kernel may cache: attributes for as long as the lease is sure to last, and until it is
 recalled; pages likewise; names not at all (`Files` answers lookups from its leased cache). Its
 write-back cache stays off: sizes, times and the order of writes and renames are ours. Permissions
-are checked by the kernel (`default_permissions`), then by `Files` and the shards.
+are checked by the kernel (`default_permissions`), and again where `permissions` says so.
 
 pyfuse3 cannot have the kernel leave the umask to us: it goes before an inherited access list is
 looked at. With libfuse the kernel takes set-id bits away, but for O_TRUNC, where it is done here.
@@ -29,12 +29,13 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
-from cfs.fs.gate.callers import Callers, Maker, outward
+from cfs.fs.gate.callers import Callers, Capability, outward
 from cfs.fs.gate.errnos import LOUD, errno_of
 from cfs.fs.gate.invalidate import Invalidator
 from cfs.fs.gate.kernel import whiteout
 from cfs.fs.gate.known_inodes import Inodes
 from cfs.fs.gate.libfuse.listing import Listing
+from cfs.fs.gate.permissions import Permissions
 
 _LOG = structlog.get_logger()
 _G = TypeVar("_G", bound="Gate")
@@ -81,23 +82,15 @@ class Gate(pyfuse3.Operations):
         super().__init__()
         self.files = files
         self.root = root
-        self.callers = Callers(squash=squash)
         self.inodes = Inodes(root)
         self.inodes.report_to(files.client.unlinked)
+        self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
+        self._caller, self._maker = self.permissions.caller, self.permissions.maker
         self.invalidator = Invalidator(self.inodes, outward(root, pyfuse3.invalidate_inode))
         self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
         self._listings: dict[int, Listing] = {}
 
-    # --- whose, and where
-
-    def _caller(self, ctx: Any) -> Caller | None:
-        return self.callers.of(ctx.uid, ctx.gid, ctx.pid)
-
-    def _maker(self, ctx: Any) -> Maker:
-        caller = self._caller(ctx)
-        if caller is None:
-            return {"uid": ctx.uid, "gid": ctx.gid, "caller": None}
-        return {"uid": caller.uid, "gid": caller.gid, "caller": caller}
+    # --- where
 
     def _inner(self, node: int) -> int:
         """Give the inode of a kernel's node; below a sub-directory only of those given by name."""
@@ -131,15 +124,17 @@ class Gate(pyfuse3.Operations):
         entry.st_ctime_ns = attr.ctime_ns
         return entry
 
-    async def _told(self, attr: Attr) -> pyfuse3.EntryAttributes:
+    async def _told(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
         """Give attributes to the kernel, once it may hear of the size."""
         await self.invalidator.grown(attr.ino, attr.size)
+        self.inodes.shown(attr, set_here=set_here)
         return self._attributes(attr)
 
     async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
         """Give an entry to the kernel, counted."""
         await self.invalidator.grown(attr.ino, attr.size)
         self.inodes.looked_up(attr.ino)
+        self.inodes.shown(attr)
         return self._attributes(attr)
 
     @answering
@@ -161,26 +156,35 @@ class Gate(pyfuse3.Operations):
     async def setattr(
         self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any
     ) -> pyfuse3.EntryAttributes:
-        inode, caller = self._inner(inode), self._caller(ctx)
+        inode = self._inner(inode)
         mode = stat.S_IMODE(attr.st_mode) if fields.update_mode else None
-        drop_ids = mode is not None and caller is not None and await self._drops(inode, mode)
-        if fh is not None and fields.update_size and self.files.handle(fh).writes:
-            caller = None  # decided when it was opened
-        changed = await self.files.setattr(
-            inode,
-            mode=None if drop_ids else mode,
-            uid=attr.st_uid if fields.update_uid else None,
-            gid=attr.st_gid if fields.update_gid else None,
-            size=attr.st_size if fields.update_size else None,
-            atime_ns=attr.st_atime_ns if fields.update_atime else None,
-            mtime_ns=attr.st_mtime_ns if fields.update_mtime else None,
-            now=self._of_now(attr, fields),
-            drop_ids=drop_ids,
-            caller=caller,
-        )
+        uid = attr.st_uid if fields.update_uid else None
+        gid = attr.st_gid if fields.update_gid else None
+        drop_ids = mode is not None and await self._drops(inode, mode)
+
+        async def change(caller: Caller | None) -> Attr:
+            return await self.files.setattr(
+                inode,
+                mode=None if drop_ids else mode,
+                uid=uid,
+                gid=gid,
+                size=attr.st_size if fields.update_size else None,
+                atime_ns=attr.st_atime_ns if fields.update_atime else None,
+                mtime_ns=attr.st_mtime_ns if fields.update_mtime else None,
+                now=self._of_now(attr, fields),
+                drop_ids=drop_ids,
+                caller=caller,
+            )
+
         if fields.update_size:
+            opened = fh is not None and self.files.handle(fh).writes  # and so decided then
+            changed = await change(None if opened else self._caller(ctx))
             self.inodes.cut(inode, attr.st_size)
-        return await self._told(changed)
+        else:
+            changed = await self.permissions.as_owner(
+                ctx, inode, change, mode=mode, uid=uid, gid=gid
+            )
+        return await self._told(changed, set_here=True)
 
     async def _drops(self, ino: int, mode: int) -> bool:
         """Tell whether a mode is the present one without set-id bits: a write took them away."""
@@ -206,7 +210,12 @@ class Gate(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
             await self.files.mknod(
-                self._inner(parent_inode), name, mode, rdev, umask=ctx.umask, **self._maker(ctx)
+                self._inner(parent_inode),
+                name,
+                mode,
+                rdev,
+                umask=ctx.umask,
+                **self._maker(ctx, mode),
             )
         )
 
@@ -239,30 +248,30 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self.files.unlink(self._inner(parent_inode), name, caller=self._caller(ctx))
+        place = self._inner(parent_inode), name
+        await self.files.unlink(*place, caller=await self.permissions.remover(ctx, place))
 
     @answering
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self.files.rmdir(self._inner(parent_inode), name, caller=self._caller(ctx))
+        place = self._inner(parent_inode), name
+        await self.files.rmdir(*place, caller=await self.permissions.remover(ctx, place))
 
     @answering
     async def rename(
         self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes,
         flags: int, ctx: Any,
     ) -> None:  # fmt: skip
+        move = self._inner(parent_inode_old), name_old, self._inner(parent_inode_new), name_new
+        caller = await self.permissions.remover(ctx, move[:2], move[2:])
         if flags & ~pyfuse3.RENAME_NOREPLACE == whiteout.WHITEOUT:
-            move = self._inner(parent_inode_old), name_old, self._inner(parent_inode_new), name_new
             await whiteout.move(
                 self.files, move, flags, aside=b".whiteout-%d" % ctx.pid,
-                caller=self._caller(ctx), maker=self._maker(ctx),
+                caller=caller, maker=self._maker(ctx),
             )  # fmt: skip
             return
         if flags & ~(pyfuse3.RENAME_EXCHANGE | pyfuse3.RENAME_NOREPLACE):
             raise pyfuse3.FUSEError(errno.EINVAL)
-        await self.files.rename(
-            self._inner(parent_inode_old), name_old, self._inner(parent_inode_new), name_new, flags,
-            caller=self._caller(ctx),
-        )  # fmt: skip
+        await self.files.rename(*move, flags, caller=caller)
 
     # --- directories
 
@@ -336,15 +345,17 @@ class Gate(pyfuse3.Operations):
     @answering
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         inode, caller = self._inner(inode), self._caller(ctx)
-        fh = await self.files.open(inode, flags, caller=caller, drop_ids=caller is not None)
+        truncates = bool(flags & os.O_TRUNC)
+        drop_ids = truncates and not self.permissions.has_capability(ctx, Capability.FSETID)
+        fh = await self.files.open(inode, flags, caller=caller, drop_ids=drop_ids)
         return self._info(fh, inode, flags)
 
     @answering
     async def create(
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
-        fh, attr = await self.files.create_file(
-            self._inner(parent_inode), name, mode, flags, umask=ctx.umask, **self._maker(ctx)
+        fh, attr = await self.permissions.create_file(
+            ctx, (self._inner(parent_inode), name), mode, flags, ctx.umask
         )
         return self._info(fh, attr.ino, flags), await self._entry(attr)
 
@@ -406,13 +417,20 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:
-        return sorted(await self.files.listxattr(self._inner(inode), caller=self._caller(ctx)))
+        return sorted(self.permissions.visible(ctx, await self.files.listxattr(self._inner(inode))))
 
     @answering
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         access.check_namespace(name)
-        await self.files.setxattr(self._inner(inode), name, value, caller=self._caller(ctx))
+        ino = self._inner(inode)
+        await self.permissions.change_xattr(
+            ctx, ino, name, lambda caller: self.files.setxattr(ino, name, value, caller=caller),
+            drops_group_id=None,
+        )  # fmt: skip
 
     @answering
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
-        await self.files.removexattr(self._inner(inode), name, caller=self._caller(ctx))
+        ino = self._inner(inode)
+        await self.permissions.change_xattr(
+            ctx, ino, name, lambda caller: self.files.removexattr(ino, name, caller=caller)
+        )

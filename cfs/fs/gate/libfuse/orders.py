@@ -30,7 +30,8 @@ class OrderlyGate(Gate):
             await super().setxattr(inode, name, value, ctx)
             return
         inner = self._inner(inode)
-        answer = await carry_out(self.files, self.root, inner, self._caller(ctx), value)
+        caller = self.permissions.credentials(ctx)  # the kernel checks no order
+        answer = await carry_out(self.files, self.root, inner, caller, value)
         whose = ctx.uid, ctx.pid
         self._answers.pop(whose, None)
         while len(self._answers) >= ANSWERS_MAX:

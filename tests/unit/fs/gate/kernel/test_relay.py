@@ -40,7 +40,7 @@ PROTOCOLS = (32, 34, 36, 37, 38, 39, 40, 41, 45)
 LOCK = Struct("=QQQQIIII")
 EXCLUSIVE, UNLOCK = 1, 2
 HOLDER, WAITER = 7, 8
-NEW = Hello(FORMAT, takes_requests=True)
+NEW = Hello(FORMAT, takes_requests=True, features="idmap")
 OLD = Hello(FORMAT)
 
 
@@ -123,7 +123,10 @@ def test_who_waits_for_a_lock_gets_it_when_nobody_takes_the_mount(minor: int) ->
 
     async def scenario() -> None:
         async with one_waits(minor) as (world, kernel, daemon, ino, free, waits):
-            if offered(minor) & Init.HAS_RESEND:
+            if offered(minor) & Init.ALLOW_IDMAP:
+                with pytest.raises(Refused, match="id mappings"):
+                    await daemon.leave(OLD)
+            elif offered(minor) & Init.HAS_RESEND:
                 await daemon.leave(OLD)
             else:
                 with pytest.raises(Refused, match="wait for locks"):
