@@ -152,6 +152,7 @@ async def serve_s3(
     async with trio.open_nursery() as nursery:
         await nursery.start(access.run)
         nursery.start_soon(gateway.expiry.run)
+        nursery.start_soon(gateway.migration.run)
         await nursery.start(partial(listen, service))
         where = [f"{host}:{port}" for host, port in service.addresses]
         _LOG.info("s3_served", addresses=where)

@@ -24,12 +24,15 @@ from cfs.cli.asked_mount import AskedMount
 from cfs.cli.mounted import Place
 from cfs.cli.recreated import admits_more, copy_attributes, create_directory, open_directory
 from cfs.cli.trash_entries import Entry, all_entries, purge, removed_in
+from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.gate.orders import Order
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
 """Temporary names of restores and clones (`cfs.fs.client.tree_copy`): nobody wants them back."""
+_ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
+"""Not restored with their directory; the hidden files of S3 would become visible ones."""
 
 _Names = tuple[str, ...]
 """A path from the root of the file system."""
@@ -106,7 +109,7 @@ class _Undelete:
             for one in self._entries
             if one.path.startswith("/")
             and (names := _names(one.path))[: len(top)] == top
-            and not any(name.startswith(_SCRATCH) for name in names[len(top) :])
+            and not any(name.startswith(_ONLY_BY_NAME) for name in names[len(top) :])
         }
         for one in self._entries:
             if one.is_directory and inside.startswith(one.path + "/") and self._was_begun(one):

@@ -21,6 +21,8 @@ from typing import Annotated, Any, ClassVar, TypeAlias
 import msgspec
 
 # ruff: noqa: PLC0414 - these names are given on
+from cfs.core.api.annex import MakeAnnex as MakeAnnex
+from cfs.core.api.annex import SetExempt as SetExempt
 from cfs.core.api.attr import Attr as Attr
 from cfs.core.api.attr import Caller as Caller
 from cfs.core.api.attr import Entry as Entry
@@ -273,6 +275,7 @@ class Protect(Op, frozen=True, kw_only=True, tag="protect"):
 ClientOp: TypeAlias = (
     Create | Unlink | Rmdir | Link | Rename | SetAttr | SetXattr | RemoveXattr | Commit | Acquire
     | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
+    | MakeAnnex | SetExempt
 )  # fmt: skip
 """Each has its row in `cfs.core.meta.operations`."""
 

@@ -26,6 +26,7 @@ history       the records as a snapshot shows them
 sessions      exactly-once operations and their answers
 namespace     create, unlink, rmdir, link
 renaming      rename within the shard
+annexes       hidden subdirectories for the state of gateways
 entries       the names of directories
 links         counting links and entries
 access        who may do what

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import stat
 
-from cfs.core.api.meta import Commit, CopyRange, Create, Link, MakeOrphan, SetAttr
+from cfs.core.api.meta import Commit, CopyRange, Create, Link, MakeAnnex, MakeOrphan, SetAttr
 from cfs.core.api.quota import GROUP, TREE, USER, Charge, Domain
 from cfs.core.kv import Reader
 from cfs.core.meta import keys, quota
@@ -25,6 +25,13 @@ def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
         gid = parent.gid if parent.mode & stat.S_ISGID else op.gid
         length = len(op.target) if isinstance(op, Create) else 0
         _add(sums, _owned(parent.project, op.uid, gid), length, 1)
+
+
+def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:
+    """Add a directory that root owns."""
+    parent = _inode(kv, op.parent)
+    if parent is not None:
+        _add(sums, _owned(parent.project, 0, 0), 0, 1)
 
 
 def of_step(step: MakeInode, sums: Sums) -> None:

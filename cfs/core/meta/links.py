@@ -12,6 +12,7 @@ import stat
 
 from msgspec.structs import replace
 
+from cfs.core.api.annex import IN_ANNEX
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.meta import change, keys
@@ -78,6 +79,13 @@ def change_links(
         draft.delete(keys.orphan(ino))
     flags = inode.flags & ~LINKABLE
     return draft.set_inode(ino, replace(inode, **fields, flags=flags, hlc=draft.now))
+
+
+def adopt(draft: Draft, parent: Inode, ino: int) -> None:
+    """Pass the flag `IN_ANNEX` on to a directory that is created in or moved into `parent`."""
+    if parent.flags & IN_ANNEX:
+        inode = draft.inode(ino)
+        draft.set_inode(ino, replace(inode, flags=inode.flags | IN_ANNEX))
 
 
 def check_links(inode: Inode, ino: int) -> None:

@@ -60,6 +60,8 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
         ),
     )  # fmt: skip
     set_entry(draft, op.parent, op.name, ino, kind)
+    if is_directory:
+        links.adopt(draft, parent, ino)
     if op.lease & Lease.WRITE:
         leases.grant(draft, session, ino)
     after = links.change_entries(

@@ -28,6 +28,7 @@ from cfs.core.api.meta import (
     Create,
     Link,
     Lock,
+    MakeAnnex,
     MakeOrphan,
     OpResult,
     Protect,
@@ -37,6 +38,7 @@ from cfs.core.api.meta import (
     ReserveInos,
     Rmdir,
     SetAttr,
+    SetExempt,
     SetXattr,
     Unlink,
 )
@@ -44,6 +46,7 @@ from cfs.core.api.quota import Charge
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.meta import (
+    annexes,
     attributes,
     copying,
     estimates,
@@ -126,7 +129,7 @@ def _moved(op: Rename) -> tuple[int, ...]:
     return tuple(dict.fromkeys(i for i in (op.parent, op.new_parent, op.ino) if i))
 
 
-def _parent(op: MakeOrphan) -> tuple[int, ...]:
+def _parent(op: MakeOrphan | MakeAnnex) -> tuple[int, ...]:
     return (op.parent,)
 
 
@@ -154,6 +157,10 @@ def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
 
 def _has_orphan(_op: MakeOrphan, result: OpResult, _shard: int) -> bool:
     return bool(result.attrs)
+
+
+def _has_annex(_op: MakeAnnex, result: OpResult, _shard: int) -> bool:
+    return len(result.attrs) == 2
 
 
 def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
@@ -192,6 +199,10 @@ OPERATIONS: dict[type[Any], Operation] = {
         namespace.make_orphan, _parent, room=estimates.of_new, is_answer=_has_orphan
     ),
     Charge: _on_inode(limiting.charge, claims=_ino, room=estimates.of_charge),
+    MakeAnnex: Operation(
+        annexes.make, _parent, names=_name, room=estimates.of_annex, is_answer=_has_annex
+    ),
+    SetExempt: _on_inode(annexes.set_exempt),
     Acquire: _on_inode(leases.acquire, claims=lambda op: (op.ino, *op.more)),
     Release: Operation(leases.release, _nothing, is_reading=lambda _op: True),
     Lock: Operation(file_locks.apply, _ino, is_reading=_is_shared),

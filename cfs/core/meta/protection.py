@@ -70,7 +70,7 @@ def is_locked(protection: Protection | None, now_ns: int) -> bool:
 # --- names
 
 
-def check_entries(ino: int, directory: Inode, *, removes: bool) -> None:
+def check_entries(ino: int, directory: Inode | Attr, *, removes: bool) -> None:
     """Let a directory gain an entry or (`removes`) lose or replace one. Raises EPERM."""
     protection = directory.protection
     if protection is not None and (protection.flagged if removes else protection.immutable):

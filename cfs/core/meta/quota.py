@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cfs.core.api.annex import EXEMPT
 from cfs.core.api.meta import Attr
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER, Domain
 from cfs.core.errors import FsError
@@ -175,11 +176,12 @@ def _weighs_the_same(one: Inode, other: Inode) -> bool:
         and one.gid == other.gid
         and one.project == other.project
         and bool(one.trashed) == bool(other.trashed)
+        and one.flags & EXEMPT == other.flags & EXEMPT
     )
 
 
 def _weigh(sums: Sums, inode: Inode, sign: int) -> None:
-    if inode.trashed:
+    if inode.trashed or inode.flags & EXEMPT:
         return
     size, held = inode.size, 0
     if inode.charged > size:

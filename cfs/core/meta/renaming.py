@@ -101,6 +101,8 @@ def _move(draft: Draft, op: Rename, source: Slot, there: Slot | None, now: int) 
         links.check_links(draft.inode(op.new_parent), op.new_parent)
     remove_entry(draft, op.parent, op.name)
     set_entry(draft, op.new_parent, op.new_name, source.ino, source.kind)
+    if is_directory:
+        links.adopt(draft, draft.inode(op.new_parent), source.ino)
     new_parent = op.new_parent if is_directory else None
     moved = links.change_links(draft, source.ino, 0, new_parent, now=now)
     removed = () if there is None else (links.change_links(draft, there.ino, -1, now=now),)

@@ -5,6 +5,8 @@ seconds: its record there is the only thing written instead of the orphan's. It 
 a directory, its parent, so paths can be put together again. A new name takes it out (`links`); time
 or a wish to empty makes it an orphan. What is replaced by a rename or never had a name does not
 come here. For a name that was not the last, clients leave a note (`cfs.fs.client.link_notes`).
+
+Of an annex only files with data come here, as entries of the annex's directory, and no uploads.
 """
 
 from __future__ import annotations
@@ -14,8 +16,9 @@ from collections.abc import Iterator
 import msgspec
 from msgspec.structs import replace
 
+from cfs.core.api.annex import IN_ANNEX, TRASHED_PREFIX, UPLOADS
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys
+from cfs.core.meta import entries, keys
 from cfs.core.meta.commands import EmptyTrash, SetTrash
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import STATE, TRASHED, Inode, Trashed
@@ -39,13 +42,27 @@ def throw(draft: Draft, ino: int, parent: int, name: bytes) -> None:
     if not draft.state.trash_s:
         return
     inode = draft.inode(ino)
-    if inode.nlink:
+    if inode.nlink or inode.flags & IN_ANNEX:
         return
+    if way := _way_out_of_annex(draft, parent):
+        uploads = entries.find(draft, way[-2], UPLOADS)
+        if not inode.size or inode.target or (uploads is not None and uploads.ino in way):
+            return
+        parent, name = way[-1], TRASHED_PREFIX + name
     draft.delete(keys.orphan(ino))
     record = TRASHED.encode(Trashed(parent, name), draft.state.epoch)
     draft.put(keys.trashed(draft.now, ino), record)
     draft.state.trashed += 1
     draft.set_inode(ino, replace(inode, trashed=draft.now))
+
+
+def _way_out_of_annex(draft: Draft, ino: int) -> list[int]:
+    """List a directory in an annex and its ancestors up to the annex's own; else nothing."""
+    way = [ino]
+    while draft.is_local(ino) and (inode := draft.find(ino)) and inode.flags & IN_ANNEX:
+        ino = inode.parent
+        way.append(ino)
+    return way if len(way) > 1 else []
 
 
 def take_out(draft: Draft, ino: int, inode: Inode) -> Inode:

@@ -10,6 +10,7 @@ ranges      allocating, punching, seeking, copying
 locking     flock and byte-range locks
 retention   retention, legal holds and the attributes of chattr
 snapshots   names, attributes and listings of snapshots (`past`) and of the trash (`trash`)
+annexes     the state of gateways, hidden from every other client
 trees       jobs of the cluster on whole trees
 paths       path helpers for Python
 handover    giving the session, open files and locks to another process

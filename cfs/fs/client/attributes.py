@@ -252,6 +252,8 @@ class Attributes:
 
     async def getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes:
         """Give an extended attribute. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        if self._names.annexes.hides_xattr(name):
+            raise FsError(errno.ENODATA)
         if ino >= PAST:
             return await self._snapshots.getxattr(ino, name, caller)
         check_space(name)
@@ -287,7 +289,7 @@ class Attributes:
         """See `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
         check_space(name)
         attr = self.client.cache.attr(ino)
-        if attr is None:
+        if attr is None or self._names.annexes.hides_xattr(name):
             return None
         access.may_get_xattr(attr, name, caller)
         if name in lists.NAMES:
@@ -302,13 +304,20 @@ class Attributes:
     async def listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes]:
         """Give the names of all extended attributes that the caller may see."""
         attr = await self._names.getattr(ino)  # under its lease the answer may be kept
-        return xattrs_shown(attr, await self._xattr_names(ino), caller)
+        return self._shown(attr, await self._xattr_names(ino), caller)
 
     def try_listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes] | None:
         """See `listxattr`."""
         attr = self.client.cache.attr(ino)
         names = None if attr is None else self.client.inodes[ino].xattr_names
-        return None if attr is None or names is None else xattrs_shown(attr, names, caller)
+        return None if attr is None or names is None else self._shown(attr, names, caller)
+
+    def _shown(
+        self, attr: Attr, names: frozenset[bytes], caller: Caller | None
+    ) -> frozenset[bytes]:
+        if names:
+            names -= {name for name in names if self._names.annexes.hides_xattr(name)}
+        return xattrs_shown(attr, names, caller)
 
     async def _xattr_names(self, ino: int) -> frozenset[bytes]:
         if ino >= PAST:
@@ -356,6 +365,8 @@ class Attributes:
             await self._snapshots.order(op)
             return
         refuse(op.ino)
+        if self._names.annexes.hides_xattr(op.name):
+            raise FsError(errno.EOPNOTSUPP, f"{op.name!r} is reserved for the S3 gateway")
         client = self.client
         if client.local.try_xattr(op):
             return

@@ -9,10 +9,12 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import AsyncGenerator
+from typing import TypeVar
 
 import msgspec
 
 from cfs.core.api import meta
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
@@ -26,6 +28,8 @@ from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST
 from cfs.fs.client.snapshots import Snapshots
 from cfs.net.tasks import open_tasks
+
+_Entry = TypeVar("_Entry", Listed, Name)
 
 READDIR_ENTRIES = 1024
 
@@ -84,6 +88,19 @@ class Directories:
 
         `plain`: attributes may be missing; it costs a quarter.
         """
+        listed = await self._read(handle, cookie, limit, plain=plain)
+        shown = self._shown(listed)
+        if listed and not shown:  # an empty page would end the listing
+            return await self._read(handle, listed[-1].cookie, limit, plain=plain)
+        return shown
+
+    def _shown(self, entries: list[_Entry]) -> list[_Entry]:
+        """Leave the annex out, unless this client is privileged."""
+        if self._names.annexes.privileged:
+            return entries
+        return [entry for entry in entries if entry.name != ANNEX]
+
+    async def _read(self, handle: int, cookie: int, limit: int, *, plain: bool) -> list[Listed]:
         directory = self._directories[handle]
         if directory.ino >= PAST:
             return await self._snapshots.list_page(directory.ino, cookie, limit)
@@ -102,16 +119,19 @@ class Directories:
         """See `readdir`."""
         ino = self._directories[handle].ino
         listed = self._list_cached(ino, cookie, limit)
-        if listed is not None:
-            self._names.touch(ino)
-        return listed
+        if listed is None:
+            return None
+        self._names.touch(ino)
+        shown = self._shown(listed)
+        return self.try_readdir(handle, listed[-1].cookie, limit) if listed and not shown else shown
 
     def try_names(self, ino: int) -> list[Name] | None:
         """Give all entries of a directory in cookie order, without attributes; leave it alone."""
         names = self.client.cache.listing(ino)
-        if names is not None:
-            self._names.touch(ino)
-        return names
+        if names is None:
+            return None
+        self._names.touch(ino)
+        return self._shown(names) if ANNEX in self.client.inodes[ino].entries else names
 
     def fresh(self, listed: Listed) -> Attr | None:
         """Give the newest attributes known of a listed entry; None when it has gone."""

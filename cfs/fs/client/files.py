@@ -13,6 +13,7 @@ from typing import Any
 import trio
 
 from cfs.core.api import meta
+from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
@@ -63,6 +64,7 @@ class Files:
         this changes no file in place, and names new ones when they are whole."""
         self._handles = Handles()
         self._snapshots = Snapshots(client)
+        self.annexes = Annexes(client)
         self._offer_names()
         self._offer_contents()
         self._offer_more()
@@ -70,7 +72,7 @@ class Files:
     # Every operation has one name here, and is a method of one part: nothing is called in between.
 
     def _offer_names(self) -> None:
-        names = self._names = Names(self.client, self._snapshots)
+        names = self._names = Names(self.client, self._snapshots, self.annexes)
         self.lookup, self.try_lookup = names.lookup, names.try_lookup
         self.is_absent, self.said = names.is_absent, names.said
         self.getattr, self.try_getattr = names.getattr, names.try_getattr
@@ -86,6 +88,7 @@ class Files:
         directories = Directories(self.client, names, self._handles, self._snapshots)
         self._directories = directories
         self._snapshots.names, self._snapshots.directories = names, directories
+        self.annexes.names, self.annexes.directories = names, directories
         self.opendir, self.try_opendir = directories.opendir, directories.try_opendir
         self.releasedir, self.try_releasedir = directories.releasedir, directories.try_releasedir
         self.readdir, self.try_readdir = directories.readdir, directories.try_readdir

@@ -18,12 +18,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from typing import TypeVar
 
 import structlog
 from msgspec.structs import replace
 
 from cfs.core.api import meta
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.core.errors import CfsError, FsError
@@ -31,6 +33,7 @@ from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
 from cfs.fs.client import link_notes
+from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
@@ -39,6 +42,7 @@ from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
 
 _LOG = structlog.get_logger()
+_Op = TypeVar("_Op")
 
 LOOKS_MAX = 16
 """Looks for a name that others change all the time; then what it led to a moment ago counts."""
@@ -49,8 +53,9 @@ RENAME_EXCHANGE = 2
 class Names:
     """Namespace operations of `Files`."""
 
-    def __init__(self, client: Client, snapshots: Snapshots) -> None:
+    def __init__(self, client: Client, snapshots: Snapshots, annexes: Annexes) -> None:
         self.client = client
+        self.annexes = annexes
         self._snapshots = snapshots
         self.keeps_versions = False
         """See `Protections.keeps_versions`."""
@@ -62,6 +67,7 @@ class Names:
 
     async def lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr:
         """Find a name. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
+        self.annexes.check_name(name)
         if parent >= PAST or name == SNAPSHOTS:
             return await self._snapshots.lookup(parent, name, caller)
         if len(name) > NAME_BYTES_MAX:
@@ -70,6 +76,10 @@ class Names:
             return await self._dots(parent, name)
         if caller is not None:
             access.may_enter(await self.getattr(parent), caller)
+        return await self.entry(parent, name)
+
+    async def entry(self, parent: int, name: bytes) -> Attr:
+        """Find an entry of a directory, even its annex, without any check. Raises ENOENT."""
         found = self._known(parent, name)
         return found if found is not None else await self._look(parent, name)
 
@@ -77,7 +87,7 @@ class Names:
         """See `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
-        if name in RESERVED:
+        if name in RESERVED or name == ANNEX:
             return None
         if caller is not None:
             directory = self.client.cache.attr(parent)
@@ -328,7 +338,9 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Make a directory."""
+        """Make a directory; a privileged client makes an annex by its name."""
+        if name == ANNEX and self.annexes.privileged:
+            return await self.annexes.make(parent)
         mode = stat.S_IFDIR | stat.S_IMODE(mode)
         made = self.create(parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller)
         return (await made)[0]
@@ -465,7 +477,34 @@ class Names:
         return self.client.local.try_unlink(op)
 
     async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
-        """Remove an empty directory."""
+        """Remove an empty directory; see `annexes` for one that has only an annex."""
+        self.annexes.check_name(name)
+        try:
+            await self._rmdir(parent, name, caller)
+        except FsError as error:
+            if not await self._emptied(error, parent, name, caller):
+                raise
+            await self._rmdir(parent, name, caller)
+
+    async def _emptied(
+        self, error: FsError, parent: int, name: bytes, caller: Caller | None
+    ) -> bool:
+        """Remove the annex of a directory if only that caused `error`; tell whether it did."""
+        if error.errno != errno.ENOTEMPTY or self.annexes.privileged or name in DOTS:
+            return False
+        if parent >= PAST or not self.annexes.available:
+            return False
+        there = await self.entry(parent, name)
+        access.may_remove(await self.getattr(parent), there, caller)
+        return await self.annexes.remove(there.ino, caller)
+
+    async def remove_entry(self, parent: int, name: bytes, kind: int) -> None:
+        """Remove a file or an empty directory, even an annex, without any check."""
+        await (
+            self._rmdir(parent, name, None) if kind == stat.S_IFDIR else self.unlink(parent, name)
+        )
+
+    async def _rmdir(self, parent: int, name: bytes, caller: Caller | None) -> None:
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
@@ -479,7 +518,16 @@ class Names:
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """See `rmdir`: True when it is removed."""
         op = meta.Rmdir(parent=parent, name=name, caller=caller)
-        return self.client.local.try_rmdir(op)
+        return None if name == ANNEX else self._unless_not_empty(self.client.local.try_rmdir, op)
+
+    def _unless_not_empty(self, attempt: Callable[[_Op], bool | None], op: _Op) -> bool | None:
+        """Leave ENOTEMPTY to the method that can wait: the only entry may be an annex."""
+        try:
+            return attempt(op)
+        except FsError as error:
+            if error.errno != errno.ENOTEMPTY or not self.annexes.available:
+                raise
+            return None
 
     async def _remove(self, op: meta.Unlink | meta.Rmdir) -> Attr | None:
         """Have the shard remove a name; give what it led to, as far as that shard tells."""
@@ -511,11 +559,20 @@ class Names:
                 await self._snapshots.trash.purge(name)
             return
         refuse(parent, new_parent)
-        client = self.client
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
             replaces=replaces, caller=caller, keeps_versions=self._keeps_versions(),
         )  # fmt: skip
+        try:
+            await self._rename(op)
+        except FsError as error:
+            if not await self._emptied(error, new_parent, new_name, caller):
+                raise
+            await self._rename(op)
+
+    async def _rename(self, op: meta.Rename) -> None:
+        client, flags = self.client, op.flags
+        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         if await client.local.rename(op, client.deadline()):
             return
         moved = await self._find(parent, name)
@@ -565,7 +622,7 @@ class Names:
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
             caller=caller,
         )  # fmt: skip
-        return self.client.local.try_rename(op)
+        return self._unless_not_empty(self.client.local.try_rename, op)
 
     async def _find(self, parent: int, name: bytes) -> int | None:
         known = self.client.cache.name(parent, name)

@@ -18,6 +18,9 @@ more when everything that goes or shrinks has made room.
 A restore sets the immutable and append-only flags last, and clears none. What is protected in the
 target is left alone if it is as in the source; otherwise the restore stops, and names it.
 
+Annexes are copied with their directories. They are closed to users, so a user's job works in an
+annex as root, and only if the user owns both the source and the target directory.
+
 What was done is durable only after `Files.sync`: take the cursor before, keep it after.
 """
 
@@ -31,6 +34,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import trio
 
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
@@ -73,6 +77,7 @@ class Place(msgspec.Struct, array_like=True):
     """The quota tree of the target."""
     links: int = 0
     """As `Cursor.links`, at the top of a quota tree."""
+    in_annex: bool = False
 
 
 class Done(msgspec.Struct, array_like=True):
@@ -115,10 +120,10 @@ class TreeCopy:
         and give none a name before it is whole (`Files.beside_exclusive`).
         """
         self._files = files
-        self._on = WholeEntries(files, caller)
+        files.annexes.privileged = True
         self._restore = restore
         self._remove_new = remove
-        self._caller = caller
+        self._user = caller
         self._mark = PARTIAL + mark
         self._pace = pace
         self._working = working
@@ -130,6 +135,21 @@ class TreeCopy:
         self._below: list[list[Listed]] = []
         """Of each directory of the way: subdirectories that were listed and are to come."""
         self.cursor = Cursor()
+
+    @property
+    def _caller(self) -> Caller | None:
+        """The credentials for the directory that is being copied."""
+        way = self.cursor.way
+        return None if way and way[-1].in_annex else self._user
+
+    @property
+    def _on(self) -> WholeEntries:
+        return WholeEntries(self._files, self._caller)
+
+    async def _owns(self, place: Place) -> bool:
+        """Tell whether the job may copy or remove the annex of a directory."""
+        both = await self._files.getattr(place.source), await self._files.getattr(place.target)
+        return all(map(self._on.owns, both))
 
     async def begin(self, source: int, parent: int, name: bytes) -> None:
         """Begin at the top; a single file is taken over at once. Raises ENOENT, Refused."""
@@ -148,8 +168,9 @@ class TreeCopy:
         """Go on from a cursor of whoever had this tree before."""
         self.cursor = msgspec.msgpack.decode(cursor, type=Cursor)
         self._below = [[] for _ in self.cursor.way]
-        way = self.cursor.way
+        way, self.cursor.way = self.cursor.way, []
         for depth, place in enumerate(way):
+            self.cursor.way.append(place)  # `_caller` depends on the last one
             if (links := self._links_of(place)) and not await self._is_complete(links):
                 # The last try got further than its cursor says, and the links are forgotten.
                 self._set_links(place, 0)
@@ -239,7 +260,10 @@ class TreeCopy:
             if self._caller is not None and on.owns(there) and closed:
                 mode = stat.S_IMODE(there.mode) | stat.S_IRWXU  # until it is left
                 await self._files.setattr(there.ino, mode=mode, caller=self._caller)
-        self.cursor.way.append(Place(listed.ino, there.ino, stage, project=there.project))
+        in_annex = listed.name == ANNEX or any(place.in_annex for place in self.cursor.way[-1:])
+        self.cursor.way.append(
+            Place(listed.ino, there.ino, stage, project=there.project, in_annex=in_annex)
+        )
         self._below.append([])
 
     async def _clean(self, place: Place, *, everything: bool) -> None:
@@ -256,10 +280,14 @@ class TreeCopy:
                 if self._is_left(listed.name):
                     await self._on.remove(place.target, listed.name, await self._on.known(listed))
                 elif wanted is not None and not await self._has(place, listed, wanted):
-                    there = await self._on.known(listed)
-                    self.cursor.done.removed += await self._on.remove(
-                        place.target, listed.name, there
-                    )
+                    await self._remove_entry(place, listed)
+
+    async def _remove_entry(self, place: Place, listed: Listed) -> None:
+        there = await self._on.known(listed)
+        if listed.name != ANNEX:
+            self.cursor.done.removed += await self._on.remove(place.target, listed.name, there)
+        elif await self._owns(place):
+            await WholeEntries(self._files, None).remove(place.target, ANNEX, there)
 
     def _is_left(self, name: bytes) -> bool:
         """Tell whether a name is of a try that nobody goes on with."""
@@ -310,7 +338,8 @@ class TreeCopy:
             if not below:
                 place.cookie = page[-1].cookie
         listed = below.pop(0)
-        await self._within_quota(lambda: self._enter(listed, place.target))
+        if listed.name != ANNEX or await self._owns(place):
+            await self._within_quota(lambda: self._enter(listed, place.target))
         place.cookie = listed.cookie
 
     async def _leave(self, place: Place) -> None:
@@ -502,7 +531,7 @@ class TreeCopy:
         """Keep a link of a file with several names, for the others."""
         if wanted.nlink < 2 or not self.cursor.way:
             return
-        keeper, owner = self._keeper(), self._caller or Caller()
+        keeper, owner = self._keeper(), self._user or Caller()
         if flagged(await self._files.getattr(keeper.target)):
             self._unlisted[wanted.ino] = ino
             return
@@ -566,6 +595,7 @@ async def count(files: Files, source: int, caller: Caller | None) -> int:
     found, left = 1, [source]
     while left:
         async for page in files.pages(left.pop(), caller=caller):
-            found += len(page)
-            left += [listed.ino for listed in page if listed.kind == stat.S_IFDIR]
+            shown = [listed for listed in page if caller is None or listed.name != ANNEX]
+            found += len(shown)
+            left += [listed.ino for listed in shown if listed.kind == stat.S_IFDIR]
     return found

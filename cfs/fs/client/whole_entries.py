@@ -11,9 +11,11 @@ import stat
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import acl
+from cfs.fs.client.annexes import NOTES, rebound
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import PAST, identity, of_present
@@ -125,6 +127,9 @@ class WholeEntries:
         if there.gid != wanted.gid:
             await self._try(files.setattr(ino, gid=wanted.gid, caller=caller))
         before, after = await self.xattrs(wanted.ino), await self.xattrs(ino)
+        if NOTES in before:
+            await files.client.commit(ino)
+            before[NOTES] = rebound(before[NOTES], wanted, await files.getattr(ino))
         for name in after.keys() - before.keys():
             await self._try(files.removexattr(ino, name, caller=caller))
         for name in sorted(before, key=lambda name: name == acl.ACCESS):
@@ -235,7 +240,9 @@ class WholeEntries:
         while way:
             parent, name, directory = way[-1]
             page = await self.page(directory, 0) if directory else []
-            if page:
+            if len(page) == 1 and page[0].name == ANNEX:
+                await self._files.annexes.remove(directory, self._caller)
+            if page := [listed for listed in page if listed.name != ANNEX]:
                 way += [(directory, x.name, x.ino * (x.kind == stat.S_IFDIR)) for x in page]
                 continue
             way.pop()

@@ -26,6 +26,7 @@ from typing import NamedTuple
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
+from cfs.fs.client.annexes import NOTES, rebound
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -71,6 +72,7 @@ class Merging:
         """
         self._there = there
         self._here = here
+        there.annexes.privileged = here.annexes.privileged = True
         self._slot = slot
         self._mark = f".{mark}".encode()
         self._note = note
@@ -306,6 +308,9 @@ class Merging:
         if then is not None and wanted.ctime_ns == then.ctime_ns:
             return
         there = await _extended(self._there, wanted.ino)
+        if then is None and NOTES in there:
+            await here.client.commit(ino)
+            there[NOTES] = rebound(there[NOTES], wanted, await here.getattr(ino))
         was = {} if then is None else await _extended(here, then.ino)
         if there != was:
             now = await _extended(here, ino)

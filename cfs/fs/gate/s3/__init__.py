@@ -21,12 +21,17 @@ wildcards   patterns with `*` and `?`
 bucket_operations, object_operations, removal_operations    what can be asked for
 access_lists    those that change nothing are taken
 
-buckets     which directories are buckets, and for whom
+buckets     which directories are buckets, and for whom; `bucket_paths`
 keys        how keys are names of files, and where those lie that cannot be one
-tree        finds files by keys, makes and clears the way to them
+routes      follows keys through directories as the user; `folders` marks empty ones
+areas       hidden directories for unusual keys, versions and uploads
+relocation  moves files between areas; `migration` does it for whole buckets
+tree        finds, places and removes the files of keys
 unfinished  names under which files and directories are made ready; `leftovers` of those
 notes       what is known of an object beside its bytes
-writing     storing: whole or not at all
+writing     storing: whole or not at all; `inheritance` of owner, mode and ACL
+versions    noncurrent versions and delete markers
+uploads     multipart uploads
 reading     giving out: whole or a range
 conditions  `If-Match` and its like
 order       sorted names of directories, kept between pages

@@ -22,6 +22,7 @@ from cfs.core.meta.access import READ, SEARCH, WRITE, permits
 from cfs.fs.client.files import Files
 from cfs.fs.gate.callers import NOBODY
 from cfs.fs.gate.s3 import keys
+from cfs.fs.gate.s3.bucket_paths import Resolved, resolve
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.policy import judge
 from cfs.fs.gate.s3.policy_conditions import Values
@@ -102,15 +103,25 @@ class Buckets:
             if granted is None or (writes and granted != s3.WRITE):
                 what = "write to" if writes else "read"
                 raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
-        attr = await self._find(said)
+        found = await self._resolve(said)
+        attr = None if found is None else found.attr
         policy = "" if attr is None else (await read_settings(self._files, attr.ino)).policy
         if key is None:
             _check_stranger(policy, said, visit)
         elif visit.action:
             _check_user(policy, name, visit)
-        if attr is None:
+        if found is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
-        return Bucket(name, attr.ino, visitor_of(key))
+        found.check(visitor_of(key).caller)
+        return Bucket(name, found.attr.ino, visitor_of(key))
+
+    async def open_as(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket | None:
+        """Open a bucket for background work; no policy applies. Raises EACCES."""
+        found = await self._resolve(_settings(access, name))
+        if found is None:
+            return None
+        found.check(visitor.caller)
+        return Bucket(name, found.attr.ino, visitor)
 
     async def settings(self, name: str, access: s3.Access) -> Settings:
         """Give what the owner of a bucket has said; nothing of one that is not there."""
@@ -118,18 +129,15 @@ class Buckets:
         return Settings() if attr is None else await read_settings(self._files, attr.ino)
 
     async def _find(self, settings: s3.Bucket) -> Attr | None:
-        try:
-            if settings.path:
-                attr = await self._files.walk(settings.path)
-            elif _can_be(settings.name):
-                attr = await self._files.lookup(ROOT_INO, settings.name.encode())
-            else:
-                return None
-        except FsError as error:
-            if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
-                raise
+        found = await self._resolve(settings)
+        return None if found is None else found.attr
+
+    async def _resolve(self, settings: s3.Bucket) -> Resolved | None:
+        if settings.path:
+            return await resolve(self._files, settings.path)
+        if not _can_be(settings.name):
             return None
-        return attr if stat.S_ISDIR(attr.mode) else None
+        return await resolve(self._files, settings.name, follow=False)
 
     async def open_to(self, key: s3.Key, access: s3.Access) -> list[Listed]:
         """List the buckets that a key was granted, or else those that its user may change, by name.

@@ -2,27 +2,35 @@
 
 Every gateway looks at all buckets now and then. Whoever finds one that nobody has swept for a day
 notes that he does so now, and sweeps it; two that do it at once do no harm.
+
+A rule is applied with the credentials of the user who set it, and skips what that user may not
+remove. An object's age counts from its arrival (`notes.arrival_ns`), a noncurrent version's from
+the arrival of the next one.
 """
 
 from __future__ import annotations
 
+import errno
 import stat
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 
 import structlog
 import trio
 
-from cfs.core.api.meta import Attr
-from cfs.core.errors import CfsError, Corrupt
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
+from cfs.fs.gate.callers import NOBODY
 from cfs.fs.gate.s3.access import AccessTable
-from cfs.fs.gate.s3.buckets import Buckets
-from cfs.fs.gate.s3.listing import Lister, Wish
-from cfs.fs.gate.s3.notes import read_notes, size_of
-from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule, write_setting
-from cfs.fs.gate.s3.tree import Bucket, Found, Tree, Visitor
+from cfs.fs.gate.s3.buckets import Buckets, Listed
+from cfs.fs.gate.s3.listing import Entry, Lister, Page, Wish
+from cfs.fs.gate.s3.notes import Notes, arrival_ns, read_notes, size_of
+from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule, read_settings, write_setting
+from cfs.fs.gate.s3.tree import Bucket, Found, Tree, Visitor, unless
 from cfs.fs.gate.s3.uploads import Uploads
-from cfs.fs.gate.s3.versions import Version, Versions
+from cfs.fs.gate.s3.versions import Versions
 from cfs.net.ports import WallClock
 
 LOOK_S = 600.0
@@ -65,100 +73,125 @@ class Expiry:
         """Sweep every bucket that has rules and was not swept for a day. Raises the error tree."""
         now_ms = self._clock.time_ns() // 1_000_000
         for listed in await self._buckets.all(self._access.table):
-            bucket = Bucket(listed.name, listed.ino, ROOT)
             try:
-                settings = await self._buckets.settings(bucket.name, self._access.table)
-            except Corrupt as error:
-                _LOG.warning("s3_expiry_failed", bucket=bucket.name, error=str(error))
-                continue
-            rules = [rule for rule in settings.expiry if rule.enabled]
-            if rules and now_ms - settings.swept_ms >= SWEEP_MS:
-                await write_setting(self._files, bucket, "swept_ms", now_ms)
-                await self._sweep(bucket, rules, now_ms)
+                await self._sweep(listed, now_ms)
+            except CfsError as error:
+                _LOG.warning("s3_expiry_failed", bucket=listed.name, error=str(error))
 
-    async def _sweep(self, bucket: Bucket, rules: list[ExpiryRule], now_ms: int) -> None:
+    async def _sweep(self, listed: Listed, now_ms: int) -> None:
+        settings = await read_settings(self._files, listed.ino)
+        rules = [rule for rule in settings.expiry if rule.enabled]
+        if not rules or now_ms - settings.swept_ms < SWEEP_MS:
+            return
+        await write_setting(self._files, Bucket(listed.name, listed.ino, ROOT), "swept_ms", now_ms)
         removed = 0
         for rule in rules:
-            if rule.uploads_days:
-                removed += await self._end_uploads(bucket, rule, now_ms)
-            if rule.versions_days or rule.markers:
-                removed += await self._forget(bucket, rule, now_ms)
-            if rule.days or rule.date_ms:
-                removed += await self._remove(bucket, rule, now_ms)
+            try:
+                removed += await self._apply(listed, rule, now_ms)
+            except CfsError as error:
+                _LOG.warning("s3_expiry_failed", bucket=listed.name, rule=rule.id, error=str(error))
         await self._files.sync_names()
-        _LOG.info("s3_bucket_swept", bucket=bucket.name, removed=removed)
+        _LOG.info("s3_bucket_swept", bucket=listed.name, removed=removed)
 
-    async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
-        if rule.date_ms > now_ms:
+    async def _apply(self, listed: Listed, rule: ExpiryRule, now_ms: int) -> int:
+        author = self._author(rule, listed.attr)
+        bucket = await self._buckets.open_as(listed.name, self._access.table, author)
+        if bucket is None or bucket.ino != listed.ino:
             return 0
-
-        async def check(found: Found) -> None:  # it may be another than was listed
-            if not await self._is_over(found.attr, rule, now_ms):
-                raise _Young
-
-        lister, wish = Lister(self._tree), Wish(prefix=rule.prefix.encode(), going_on=True)
         removed = 0
+        if rule.uploads_days:
+            removed += await self._end_uploads(bucket, rule, now_ms)
+        if rule.versions_days or rule.markers:
+            async for page in self._pages(bucket, rule, versions=True):
+                for key in page.with_history:
+                    with _skipping():
+                        removed += await self._forget(bucket, key, rule, now_ms)
+        if (rule.days or rule.date_ms) and rule.date_ms <= now_ms:
+            removed += await self._remove(bucket, rule, now_ms)
+        return removed
+
+    def _author(self, rule: ExpiryRule, directory: Attr) -> Visitor:
+        """Return the user who set a rule; for a rule of an earlier release, the bucket's owner."""
+        author = rule.author
+        if author is None:
+            known = (key for key in self._access.table.keys if key.uid == directory.uid)
+            credentials = (Caller(key.uid, key.gid, key.groups) for key in known)
+            author = next(credentials, Caller(directory.uid, NOBODY))
+        return Visitor(author.uid, author.gid, author if author.uid else None)
+
+    async def _pages(
+        self, bucket: Bucket, rule: ExpiryRule, *, versions: bool = False
+    ) -> AsyncIterator[Page]:
+        lister = Lister(self._tree)
+        wish = Wish(prefix=rule.prefix.encode(), going_on=True, versions=versions)
         while True:
             page = await lister.page(bucket, wish)
-            for entry in page.entries:
-                if not await self._is_over(entry.attr, rule, now_ms):
-                    continue
-                if await self._tree.look(bucket, entry.key) is not None:
-                    with suppress(_Young):
-                        await self._versions.remove(bucket, entry.key, check)
-                        removed += 1
+            yield page
             if not page.last:
-                return removed
+                return
             wish = wish._replace(after=page.last)
 
-    async def _is_over(self, attr: Attr, rule: ExpiryRule, now_ms: int) -> bool:
-        age_ms = now_ms - attr.mtime_ns // 1_000_000
-        if (rule.days and age_ms < rule.days * DAY_MS) or not stat.S_ISREG(attr.mode):
-            return False
-        return await self._fits(attr, rule)
+    async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
+        async def check(key: bytes, found: Found | Entry) -> None:
+            attr = found.attr
+            if not stat.S_ISREG(attr.mode):
+                raise _Young
+            notes = await read_notes(self._files, attr)
+            age_ms = now_ms - arrival_ns(attr, notes, bucket.name, key) // 1_000_000
+            if (rule.days and age_ms < rule.days * DAY_MS) or not _fits(attr, notes, rule):
+                raise _Young
 
-    async def _fits(self, attr: Attr, rule: ExpiryRule) -> bool:
-        """Tell whether a rule is about an object or version of its size and tags."""
-        size = size_of(attr)
-        if size <= rule.larger > 0 or size >= rule.smaller > 0:
-            return False
-        if not rule.tags:
-            return True
-        tags = (await read_notes(self._files, attr)).tags
-        return rule.tags.items() <= tags.items()
+        removed = 0
+        async for page in self._pages(bucket, rule):
+            for entry in page.entries:
+                if rule.days and now_ms - entry.attr.btime_ns // 1_000_000 < rule.days * DAY_MS:
+                    continue
+                with _skipping():
+                    await check(entry.key, entry)
+                    if await self._tree.look(bucket, entry.key) is not None:
+                        # checked again: the object may be another than was listed
+                        await self._versions.remove(bucket, entry.key, partial(check, entry.key))
+                        removed += 1
+        return removed
 
-    async def _forget(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
-        """Remove versions that were replaced long ago: their last change is that of their name.
+    async def _forget(self, bucket: Bucket, key: bytes, rule: ExpiryRule, now_ms: int) -> int:
+        """Remove the versions of a key that were replaced long ago.
 
         The marker of an object that is removed is no older version. It goes when it is the last.
         """
 
-        async def check(found: Found | Version) -> None:  # one that came back is young again
-            age_ms = now_ms - found.attr.ctime_ns // 1_000_000
-            if age_ms < rule.versions_days * DAY_MS or not await self._fits(found.attr, rule):
+        async def check(found: Found) -> None:  # one that came back is young again
+            if not found.older:
                 raise _Young
 
-        forgotten = 0
-        for key, directory in (await self._versions.directories(bucket)).items():
-            if not key.startswith(rule.prefix.encode()):
-                continue
-            found = await self._tree.look(bucket, key)
-            versions = await self._versions.of(key, directory, found.attr.ino if found else 0)
-            if not versions:
-                continue
-            removed = versions[0].notes.deleted and found is None
-            older = versions[1:] if removed else versions
-            gone = 0
-            for version in older[rule.versions_kept :] if rule.versions_days else ():
-                with suppress(_Young):
-                    await check(version)
+        found = await self._tree.look(bucket, key)
+        versions = await self._versions.of(bucket, key, found.attr.ino if found else 0)
+        if not versions:
+            return 0
+        removed = versions[0].notes.deleted and found is None
+        older = versions[1:] if removed else versions
+        if found is not None:
+            since_ns = arrival_ns(
+                found.attr, await read_notes(self._files, found.attr), bucket.name, key
+            )
+        else:  # a program removed the object at an unknown time, unless there is a marker
+            since_ns = versions[0].attr.btime_ns if removed else now_ms * 1_000_000
+        gone = 0
+        for number, version in enumerate(older if rule.versions_days else ()):
+            is_over = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
+            since_ns = min(since_ns, arrival_ns(version.attr, version.notes, bucket.name, key))
+            if (
+                is_over
+                and number >= rule.versions_kept
+                and _fits(version.attr, version.notes, rule)
+            ):
+                with _skipping():
                     await self._versions.remove_version(bucket, key, version.id, check)
                     gone += 1
-            if rule.markers and removed and gone == len(older):
-                await self._versions.remove_version(bucket, key, versions[0].id)
-                gone += 1
-            forgotten += gone
-        return forgotten
+        if rule.markers and removed and gone == len(older):
+            await self._versions.remove_version(bucket, key, versions[0].id)
+            gone += 1
+        return gone
 
     async def _end_uploads(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
         ended = 0
@@ -166,6 +199,22 @@ class Expiry:
             age_ms = now_ms - upload.directory.btime_ns // 1_000_000
             prefix = rule.prefix.encode()
             if upload.key.startswith(prefix) and age_ms >= rule.uploads_days * DAY_MS:
-                await self._uploads.remove(bucket, upload)
-                ended += 1
+                with _skipping():
+                    await self._uploads.abort(bucket, upload)
+                    ended += 1
         return ended
+
+
+@contextmanager
+def _skipping() -> Iterator[None]:
+    """Pass over what is too young, has gone, or may not be removed by the rule's author."""
+    with suppress(_Young), unless(errno.ENOENT, errno.EACCES, errno.EPERM):
+        yield
+
+
+def _fits(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
+    """Tell whether a rule is about an object or version of its size and tags."""
+    size = size_of(attr)
+    if size <= rule.larger > 0 or size >= rule.smaller > 0:
+        return False
+    return rule.tags.items() <= notes.tags.items()

@@ -22,6 +22,7 @@ from cfs.fs.gate.s3.fixed import FixedAnswers
 from cfs.fs.gate.s3.form_operations import Check, FormOperations
 from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.listing import Lister
+from cfs.fs.gate.s3.migration import Migration
 from cfs.fs.gate.s3.object_operations import ObjectOperations
 from cfs.fs.gate.s3.operations import COPIES, Operation, missing, table_of, word_of
 from cfs.fs.gate.s3.query_headers import with_query_headers
@@ -69,6 +70,8 @@ class Gateway:
             tree=tree, buckets=found, uploads=parts, versions=versions, access=access, clock=clock
         )
         """Is to run beside, at one gateway at least."""
+        self.migration = Migration(tree, found, access)
+        """Is to run beside, too."""
         settings = SettingsOperations(buckets, files)
         self._buckets = buckets
         self._table = table_of(

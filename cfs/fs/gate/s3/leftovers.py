@@ -1,20 +1,23 @@
-"""What a gateway leaves when it dies in the middle of a request, and how that goes.
+"""What keeps a bucket's directory from being empty although S3 lists nothing in it.
 
-Names of `unfinished`, and directories made for keys with nothing else in them. Neither is an
-object, so neither keeps a bucket from being removed. Such a directory shows in listings as a common
-prefix until the request is repeated, or any key in it is removed, be it none: `DELETE photos/`.
+These are names of `unfinished` that a dead gateway left, empty areas, and directories that are only
+prefixes (`folders`). None is an object, so none keeps a bucket from being removed.
 """
 
 from __future__ import annotations
 
 import errno
 import stat
+from collections.abc import Container
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
+from cfs.core.api.annex import ANNEX
+from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
-from cfs.fs.gate.s3 import keys
-from cfs.fs.gate.s3.tree import Place, Tree, unless
+from cfs.core.meta import access
+from cfs.fs.gate.s3 import folders, keys
+from cfs.fs.gate.s3.tree import Bucket, Place, Tree, unless
 
 
 class Leftover(NamedTuple):
@@ -22,36 +25,54 @@ class Leftover(NamedTuple):
 
     place: Place
     is_directory: bool
+    caller: Caller | None
+    """On whose behalf it is removed."""
 
 
-async def find(tree: Tree, ino: int, *, but: int | None = None) -> list[Leftover] | None:
-    """List all below a directory, outermost first; None as soon as something is no leftover.
+class _Directory(NamedTuple):
+    ino: int
+    caller: Caller | None
+    is_ours: bool
+    """It is no object even when it is empty."""
 
-    `but`: a directory that is not looked into.
+
+async def find(
+    tree: Tree, bucket: Bucket, *, but: Container[int | None] = ()
+) -> list[Leftover] | None:
+    """List all in a bucket, outermost first; None as soon as something is no leftover.
+
+    `but`: directories that are not looked into. One that the visitor may not list is no leftover.
     """
     found: list[Leftover] = []
-    directories = [(ino, True)]
+    legacy = await tree.areas.legacy(bucket)
+    directories = [_Directory(bucket.ino, bucket.visitor.caller, is_ours=True)]
     while directories:
-        parent, is_ours = directories.pop()
+        parent, caller, is_ours = directories.pop()
         with unless(errno.ENOENT):
-            if not is_ours and not await tree.is_made(parent):
+            attr = await tree.files.getattr(parent)
+            if attr.size and caller is not None and not access.permits(attr, caller, access.READ):
+                return None
+            is_object = not is_ours and not attr.size
+            if is_object and not await folders.is_prefix(tree.files, parent):
                 return None
             async with aclosing(tree.files.pages(parent, plain=True)) as pages:
-                async for page in pages:
-                    for entry in page:
-                        is_directory = stat.S_ISDIR(entry.kind)
-                        is_unfinished = entry.name.startswith(keys.UNFINISHED)
-                        if not is_directory and not is_unfinished:
-                            return None
-                        found.append(Leftover(Place(parent, entry.name), is_directory))
-                        if is_directory and entry.ino != but:
-                            directories.append((entry.ino, is_unfinished))
+                async for entry in (entry async for page in pages for entry in page):
+                    is_directory, ours = stat.S_ISDIR(entry.kind), keys.is_ours(entry.name)
+                    if not is_directory and not entry.name.startswith(keys.UNFINISHED):
+                        return None
+                    inner = None if entry.name == ANNEX else caller
+                    if legacy is not None and entry.ino == legacy.attr.ino:
+                        inner = legacy.visitor.caller
+                    found.append(Leftover(Place(parent, entry.name), is_directory, inner))
+                    if is_directory and entry.ino not in but:
+                        inherited = is_ours and parent != bucket.ino
+                        directories.append(_Directory(entry.ino, inner, ours or inherited))
     return found
 
 
-async def remove(tree: Tree, ino: int) -> None:
-    """Empty a directory if it has nothing but leftovers. A request at work there begins anew."""
-    for place, is_directory in reversed(await find(tree, ino) or ()):
+async def remove(tree: Tree, bucket: Bucket) -> None:
+    """Empty a bucket if it has nothing but leftovers. A request at work there begins anew."""
+    for place, is_directory, caller in reversed(await find(tree, bucket) or ()):
         take = tree.files.rmdir if is_directory else tree.files.unlink
         with suppress(FsError):  # somebody uses it, or was quicker
-            await take(*place)
+            await take(*place, caller=caller)

@@ -1,8 +1,9 @@
 """What S3 knows of an object beside its bytes: one extended attribute of the file, in JSON.
 
-It says of which version of the data it speaks. When a program has changed the file since, the ETag
-and the checksums are of no use any more, and the file gets an ETag of another kind: one that no
-client takes for an MD5.
+It names the inode and the version of the data that it describes. When a program has changed the
+file since, or has copied the attribute to another file, the ETag and the checksums do not count,
+and the file gets an ETag of another kind: one that no client takes for an MD5. From level 4 on
+mounts do not see the attribute (`cfs.fs.client.annexes`).
 """
 
 from __future__ import annotations
@@ -12,16 +13,18 @@ import zlib
 
 import msgspec
 
-from cfs.core.api.meta import Attr
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta import access
 from cfs.core.meta.entries import NAME_BYTES_MAX
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
+from cfs.fs.client.annexes import NOTES
 from cfs.fs.client.files import Files
 
 _FORMAT = Format("what S3 notes of an object", "what is not known is passed over", levels=())
-XATTR = b"user.s3"
+XATTR = NOTES
 FOLDER = b"user.s3.folder"
-"""Of a directory that was made for a key, and goes with the last key in it."""
+"""Of a directory that is only a prefix; see `folders`."""
 PARTS_MAX = 10_000
 _LENGTH_BYTES = 5
 """Of a part's length where they are packed, big endian: a part has 5 GiB at most."""
@@ -53,6 +56,12 @@ class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Of the version, where the bucket keeps them; see `versions`."""
     deleted: bool = False
     """It stands for the removal of the object."""
+    ino: int = 0
+    """The inode that `version` belongs to; 0 in what earlier releases wrote."""
+    key: int = 0
+    """`key_digest` of the key that it was stored under; 0 in what earlier releases wrote."""
+    upload: str = ""
+    """The id of the multipart upload that it came from."""
 
     def of_part(self, number: int) -> Notes:
         """Give the checksums of one part, counted from 1; an object sent whole is its only one."""
@@ -104,11 +113,46 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
         notes = Notes()
     if notes.id and not is_word(notes.id):
         notes.id = ""
-    if notes.etag and notes.version == attr.data_version and _is_possible(notes, attr):
+    if _describes(notes, attr) and _is_possible(notes, attr):
         return notes
-    notes.etag = f"{attr.ino:032x}-{attr.data_version}"
+    notes.etag, notes.version = _plain_etag(attr), 0
     notes.checksum, notes.parts, notes.part_sums, notes.composite = {}, [], {}, False
     return notes
+
+
+def _describes(notes: Notes, attr: Attr) -> bool:
+    return bool(notes.etag) and notes.version == attr.data_version and notes.ino in {0, attr.ino}
+
+
+def _plain_etag(attr: Attr) -> str:
+    return f"{attr.ino:032x}-{attr.data_version}"
+
+
+def listed_notes(attr: Attr, notes: Notes, caller: Caller | None) -> Notes:
+    """Return what a listing shows of a file: no digest of bytes that the caller may not read."""
+    if caller is None or stat.S_ISDIR(attr.mode) or access.permits(attr, caller, access.READ):
+        return notes
+    return concealed(attr, notes)
+
+
+def concealed(attr: Attr, notes: Notes) -> Notes:
+    """Return notes that identify a version and say nothing about its bytes."""
+    return Notes(etag=_plain_etag(attr), id=notes.id, deleted=notes.deleted)
+
+
+def key_digest(bucket: str, key: bytes) -> int:
+    """Return a short fingerprint of a key, never 0."""
+    return zlib.crc32(key, zlib.crc32(bucket.encode() + b"/")) or 1
+
+
+def arrival_ns(attr: Attr, notes: Notes, bucket: str, key: bytes) -> int:
+    """Return when a file became the object of a key, or a later time where that is not known.
+
+    Programs can set a file's mtime and bring old files in by renaming, but cannot set its ctime.
+    """
+    if notes.version == attr.data_version and notes.key in {0, key_digest(bucket, key)}:
+        return min(max(attr.btime_ns, attr.mtime_ns), attr.ctime_ns)
+    return attr.ctime_ns
 
 
 def is_word(text: str) -> bool:

@@ -21,7 +21,7 @@ from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX
 from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.reading import Span, checksum, parse_range, read
+from cfs.fs.gate.s3.reading import Span, check_unchanged, checksum, parse_range, read
 from cfs.fs.gate.s3.tagging import check_tags, read_tags, tag_elements
 from cfs.fs.gate.s3.tree import Bucket, Found, Goal, Tree, anew
 from cfs.fs.gate.s3.versions import NULL, Versions
@@ -62,6 +62,7 @@ class ObjectOperations:
         """`GetObject`."""
         bucket = await self._buckets.open(ask)
         found, notes = await self._found(bucket, ask.key, ask.query.get("versionId", ""))
+        access.check(found.attr, bucket.visitor.caller, access.READ)
         headers = shown(ask, found, notes)
         try:
             check_read(ask.headers, notes.etag, found.attr.mtime_ns)
@@ -163,6 +164,7 @@ class ObjectOperations:
             raise S3Error("InvalidArgument", f"x-amz-copy-source is BUCKET/KEY, not {named}")
         bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key, version)
         found, notes = await self._found(bucket, key, version)
+        access.check(found.attr, bucket.visitor.caller, access.READ)
         check_read(ask.headers, notes.etag, found.attr.mtime_ns, prefix="x-amz-copy-source-")
         return found, notes, (bucket.name, key, version)
 
@@ -248,6 +250,7 @@ async def copy_span(
             if not done:
                 raise S3Error("ServiceUnavailable", "the source was cut while it was copied")
             at += done
+        await check_unchanged(files, found.attr)
     finally:
         with trio.CancelScope(shield=True):
             await files.release(source)

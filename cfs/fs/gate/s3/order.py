@@ -11,16 +11,20 @@ every name that was there all the time, once, and does not wait for a new look a
 
 from __future__ import annotations
 
+import errno
 import heapq
 import stat
 from array import array
 from bisect import bisect_left
 from collections import OrderedDict
+from collections.abc import Iterator
 
 import trio
 
 from cfs.fs.client.files import Files
+from cfs.fs.client.listing import Listed
 from cfs.fs.gate.s3 import keys
+from cfs.fs.gate.s3.routes import unless
 
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = 1 << 20
@@ -28,6 +32,7 @@ KEPT_NAMES = 1 << 20
 SMALL_NAMES = 4096
 """A directory with no more entries is looked at again at little cost."""
 STALE_S = 60.0
+_UNKNOWN = -1
 
 
 class Window:
@@ -61,11 +66,13 @@ class Order:
         self._count = 0
         self._reading: dict[int, trio.Lock] = {}
 
-    async def names(self, ino: int, first: bytes, *, going_on: bool) -> tuple[Window, int, bool]:
+    async def names(
+        self, ino: int, first: bytes, *, going_on: bool, quoted: bool = False
+    ) -> tuple[Window, int, bool]:
         """Give names from `first` on, in order: a window, and where in it they begin.
 
         And whether nothing has changed since it was read. Each name is as it sorts: a directory's
-        with `/` behind it.
+        with `/` behind it. `quoted`: the directory is the `keys` or `versions` of a hidden area.
         """
         version = (await self._files.getattr(ino)).data_version
         lock = self._reading.setdefault(ino, trio.Lock())
@@ -73,7 +80,7 @@ class Order:
             async with lock:
                 window = self._windows.get(ino)
                 if window is None or not self._counts(window, version, first, going_on=going_on):
-                    window = await self._read(ino, first, version)
+                    window = await self._read(ino, first, version, quoted=quoted)
                     self._keep(ino, window)
         finally:
             if not lock.statistics().tasks_waiting:
@@ -86,22 +93,21 @@ class Order:
         fresh = going_on and trio.current_time() < window.read_at + STALE_S
         return window.version == version or (fresh and len(window.names) > SMALL_NAMES)
 
-    async def _read(self, ino: int, first: bytes, version: int) -> Window:
+    async def _read(self, ino: int, first: bytes, version: int, *, quoted: bool) -> Window:
         found: list[tuple[bytes, int]] = []
         whole = True
-        async for page in self._files.pages(ino, plain=True):
-            for entry in page:
-                if stat.S_ISDIR(entry.kind):
-                    name = entry.name + b"/"
-                elif stat.S_ISREG(entry.kind):
-                    name = entry.name
-                else:
-                    continue
-                if name >= first and not keys.is_ours(entry.name):
-                    found.append((name, entry.ino))
-            if len(found) > 2 * WINDOW_NAMES:
-                found = heapq.nsmallest(WINDOW_NAMES, found)
-                whole = False
+        todo = [(ino, b"")]
+        while todo:
+            directory, pieces = todo.pop()
+            with unless(*([errno.ENOENT] if pieces else [])):
+                async for page in self._files.pages(directory, plain=True):
+                    named = _quoted(page, pieces, todo) if quoted else _plain(page)
+                    found += [entry for entry in named if entry[0] >= first]
+                    if len(found) > 2 * WINDOW_NAMES:
+                        found = heapq.nsmallest(WINDOW_NAMES, found)
+                        whole = False
+            if pieces:
+                version = _UNKNOWN  # that of the directory says nothing of those below it
         found.sort()
         if len(found) > WINDOW_NAMES:
             del found[WINDOW_NAMES:]
@@ -115,3 +121,25 @@ class Order:
         while self._count > KEPT_NAMES:
             _, oldest = self._windows.popitem(last=False)
             self._count -= len(oldest.names)
+
+
+def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
+    """Yield the files and subdirectories of a visible directory, named as in keys."""
+    for entry in page:
+        if keys.is_ours(entry.name):
+            continue
+        if stat.S_ISDIR(entry.kind):
+            yield keys.part_of(entry.name) + b"/", entry.ino
+        elif stat.S_ISREG(entry.kind):
+            yield keys.part_of(entry.name), entry.ino
+
+
+def _quoted(
+    page: list[Listed], pieces: bytes, todo: list[tuple[int, bytes]]
+) -> Iterator[tuple[bytes, int]]:
+    """Yield the keys that end in a directory of an area; add those that go on to `todo`."""
+    for entry in page:
+        if entry.name.startswith(keys.END):
+            yield keys.key_aside([keys.MORE + pieces, entry.name]), entry.ino
+        elif entry.name.startswith(keys.MORE) and stat.S_ISDIR(entry.kind):
+            todo.append((entry.ino, pieces + entry.name[1:]))

@@ -1,4 +1,8 @@
-"""Giving objects out: whole, or a range, piece by piece as the reader takes them."""
+"""Giving objects out: whole, or a range, piece by piece as the reader takes them.
+
+A file that a program changes in place while it is read fails the download: every piece that is
+sent belongs to the version that the response's headers describe.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from typing import NamedTuple
 
 import trio
 
+from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import digests
@@ -73,7 +78,7 @@ def exact_range(text: str, size: int) -> Span:
 
 async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buffer | Pieces:
     """Give bytes of an object: at once when they are few, else as they are wanted."""
-    pieces = _pieces(files, found.attr.ino, visitor, span)
+    pieces = _pieces(files, found.attr, visitor, span)
     await anext(pieces)  # it is open now, and closes what it opened whatever becomes of it
     if span.stop - span.start > PIECE_BYTES:
         return pieces
@@ -91,19 +96,26 @@ async def checksum(
             "InvalidRequest", "a copy of more than 5 GiB gets no new checksum: ask for none"
         )
     if size:
-        async with aclosing(_pieces(files, found.attr.ino, visitor, Span(0, size))) as pieces:
+        async with aclosing(_pieces(files, found.attr, visitor, Span(0, size))) as pieces:
             async for piece in pieces:
                 await threads.run(digest.update, piece)
     return digests.encode(digest.digest())
 
 
-async def _pieces(files: Files, ino: int, visitor: Visitor, span: Span) -> Pieces:
-    handle = await files.open(ino, os.O_RDONLY, caller=visitor.caller)
+async def check_unchanged(files: Files, attr: Attr) -> None:
+    """Raise ENOENT, as for a replaced object, if a file's bytes have changed since `attr`."""
+    if (await files.getattr(attr.ino)).data_version != attr.data_version:
+        raise FsError(errno.ENOENT, "a program changed the file while it was read")
+
+
+async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pieces:
+    handle = await files.open(attr.ino, os.O_RDONLY, caller=visitor.caller)
     try:
         yield b""
         at = span.start
         while at < span.stop:
             data = await files.read(handle, at, min(PIECE_BYTES, span.stop - at))
+            await check_unchanged(files, attr)
             if not data:
                 raise FsError(errno.EIO, "the file was cut while it was read")
             yield data

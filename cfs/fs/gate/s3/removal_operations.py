@@ -89,7 +89,7 @@ class RemovalOperations:
         key, version, *match = wanted
         condition = partial(self._check, wanted) if any(match) else None
         if version and condition is not None:
-            await self._versions.find(bucket, key, version)
+            await self._versions.locate(bucket, key, version)
         if version:
             marker = await self._versions.remove_version(bucket, key, version, condition)
             told = {"x-amz-version-id": version}

@@ -12,8 +12,10 @@ from typing import Any
 
 import msgspec
 
+from cfs.core.api.meta import Caller
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE
+from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.tree import Bucket
@@ -59,6 +61,8 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Uploads that nobody ends, after their begin."""
     old_form: bool = False
     """Sent with its prefix outside of a filter; given back so."""
+    author: Caller | None = None
+    """The user who set it, and as whom it is applied; None in what earlier releases wrote."""
 
 
 class Settings(msgspec.Struct, kw_only=True):
@@ -102,6 +106,14 @@ async def read_settings(files: Files, ino: int) -> Settings:
     return settings
 
 
+async def show_settings(files: Files, bucket: Bucket) -> Settings:
+    """Give the settings to a visitor who may read the bucket's directory. Raises AccessDenied."""
+    attr, caller = await files.getattr(bucket.ino), bucket.visitor.caller
+    if bucket.visitor.uid != attr.uid:
+        access.check(attr, caller, access.READ)
+    return await read_settings(files, bucket.ino)
+
+
 def check_size(encoded: bytes) -> None:
     """Refuse a setting that no attribute holds. Raises EntityTooLarge."""
     if len(encoded) > XATTR_BYTES_MAX:
@@ -114,6 +126,9 @@ async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> 
     visitor = bucket.visitor
     if visitor.caller is not None and visitor.uid != attr.uid:
         raise S3Error("AccessDenied", f"bucket {bucket.name} is another user's")
+    if name == "expiry":
+        author = visitor.caller or Caller()
+        value = [msgspec.structs.replace(rule, author=author) for rule in value]
     encoded = msgspec.json.encode(value)
     check_size(encoded)
     if value != getattr(_NOTHING, name):

@@ -18,7 +18,7 @@ from cfs.fs.gate.s3.settings import (
     CorsRule,
     Settings,
     check_size,
-    read_settings,
+    show_settings,
     write_setting,
 )
 from cfs.fs.gate.s3.tagging import read_tags, tag_elements
@@ -36,8 +36,7 @@ class SettingsOperations:
         self._files = files
 
     async def _read(self, ask: Ask) -> Settings:
-        bucket = await self._buckets.open(ask)
-        return await read_settings(self._files, bucket.ino)
+        return await show_settings(self._files, await self._buckets.open(ask))
 
     async def _change(self, ask: Ask, **changes: Any) -> Response:
         bucket = await self._buckets.open(ask, writes=True)

@@ -1,68 +1,38 @@
-"""Objects as files: finds the file of a key, makes the way to a new one, clears the way of an old.
+"""Objects as files: finds the file of a key, chooses the place of a new one, removes an old one.
 
-`Visitor` says for whom: every step is checked as for a program of that user on a mount. Symbolic
-links are neither objects nor ways to them, so no key leads out of its bucket.
+An object is the file that its key names as a path, or else a file in a hidden area (`areas`).
+Either way the permissions of the innermost directory on the key's path apply to it.
 """
 
 from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.meta import access
+from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
-from cfs.fs.client.names import RENAME_NOREPLACE
-from cfs.fs.gate.s3 import keys
+from cfs.fs.gate.s3 import folders, keys
+from cfs.fs.gate.s3.areas import Areas
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.notes import FOLDER
-from cfs.fs.gate.s3.unfinished import Unfinished
+
+# ruff: noqa: PLC0414 - these names are given on
+from cfs.fs.gate.s3.routes import ITSELF as ITSELF
+from cfs.fs.gate.s3.routes import LEFT_MAX, Routes
+from cfs.fs.gate.s3.routes import TRIES as TRIES
+from cfs.fs.gate.s3.routes import UMASK as UMASK
+from cfs.fs.gate.s3.routes import Bucket as Bucket
+from cfs.fs.gate.s3.routes import Place as Place
+from cfs.fs.gate.s3.routes import Route as Route
+from cfs.fs.gate.s3.routes import Visitor as Visitor
+from cfs.fs.gate.s3.routes import anew as anew
+from cfs.fs.gate.s3.routes import busy as busy
+from cfs.fs.gate.s3.routes import unless as unless
 from cfs.net.ports import Entropy, WallClock
-from cfs.net.system import SystemClock, SystemEntropy
-
-_T = TypeVar("_T")
-
-UMASK = 0o022
-TRIES = 16
-"""Directories that go while something is put in them are made again so often."""
-LEFT_MAX = 16
-"""A directory with no more entries is read when one goes: a gateway may have left them all."""
-
-
-@dataclass(frozen=True, slots=True)
-class Visitor:
-    """On whose behalf a request is carried out."""
-
-    uid: int
-    gid: int
-    caller: Caller | None
-    """None: root's, nothing is checked."""
-
-
-@dataclass(frozen=True, slots=True)
-class Bucket:
-    """A bucket, open to a visitor."""
-
-    name: str
-    ino: int
-    visitor: Visitor
-
-
-ITSELF = Visitor(0, 0, None)
-"""The gateway, in the directories that only it uses."""
-
-
-class Place(NamedTuple):
-    """A name in a directory."""
-
-    parent: int
-    name: bytes
 
 
 class Spot(NamedTuple):
@@ -76,6 +46,10 @@ class Spot(NamedTuple):
     """On whose behalf the directory is changed."""
     keep: Callable[[Attr], Awaitable[None]] | None = None
     """Sees to what is replaced, before that loses its name."""
+    route: Route | None = None
+    """Of the key. None: the file is a part or a delete marker, which only its owner may read."""
+    occupied: bool = False
+    """The spot is right only while a file has the name: new files belong elsewhere."""
 
 
 class Goal(NamedTuple):
@@ -87,28 +61,31 @@ class Goal(NamedTuple):
     """Gives it without making any; see `Tree.near`. None: `find` makes none that shows."""
     leave: Callable[[], Awaitable[None]] | None = None
     """Removes what `find` has made, if no object came."""
+    prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
+    """Changes the new file after `inheritance`, before it has its name; also gets the old one."""
 
 
 class Found(NamedTuple):
-    """An object."""
+    """An object, or a version of it."""
 
     place: Place
     attr: Attr
-    way: tuple[Place, ...]
-    """The directories below the bucket's that lead there, outermost first."""
-    aside: bool
-    """It lies where only the gateway looks; see `keys`."""
+    caller: Caller | None
+    """On whose behalf the directory of `place` is changed."""
+    aside: bool = False
+    """It is in a hidden area."""
+    older: bool = False
+    """It is not the current version."""
 
 
-class Tree:
+class Tree(Routes):
     """The files below buckets."""
 
     def __init__(
         self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
     ) -> None:
-        self.files = files
-        self._clock = clock or SystemClock()
-        self._unfinished = Unfinished(files, entropy or SystemEntropy())
+        super().__init__(files, clock, entropy)
+        self.areas = Areas(self)
 
     # --- finding
 
@@ -123,91 +100,51 @@ class Tree:
     async def look(self, bucket: Bucket, key: bytes) -> Found | None:
         """Find an object; None when there is none. Raises AccessDenied.
 
-        An empty directory that nobody made for a key is an object, too: of no bytes, its key with
-        a `/` at the end.
+        An empty directory may be an object, too (`folders`): of no bytes, its key ending with `/`.
         """
-        *directories, last = _parts(key)
-        visitor = bucket.visitor
-        way, parent = await self.follow(bucket.ino, directories, visitor)
-        if parent is not None and last:
-            attr = await self._lookup(parent, last, visitor)
-            if attr is not None and stat.S_ISREG(attr.mode):
-                return Found(Place(parent, last), attr, way, aside=False)
-        found = await self._look_aside(bucket, key)
-        if found is None and parent is not None and not last and way:
-            attr = await self.files.getattr(parent)
-            if not attr.size and not await self.is_made(parent):
-                return Found(way[-1], attr, way[:-1], aside=False)
+        route = await self.route(bucket, key)
+        found = await self._look(bucket, route)
+        if found is None and await self._has_changed(route.guard):  # it may have left an area
+            found = await self._look(bucket, await self.route(bucket, key))
         return found
 
-    async def is_made(self, ino: int) -> bool:
-        """Tell whether a directory was made for a key."""
-        return FOLDER in await self.files.listxattr(ino)
+    async def _has_changed(self, directory: Attr) -> bool:
+        with unless(errno.ENOENT):
+            return (await self.files.getattr(directory.ino)).data_version != directory.data_version
+        return True
 
-    async def _look_aside(self, bucket: Bucket, key: bytes) -> Found | None:
-        *directories, last = keys.names_aside(key)
-        way, parent = await self.follow(bucket.ino, directories, ITSELF)
-        attr = None if parent is None else await self._lookup(parent, last, ITSELF)
-        if parent is None or attr is None or not stat.S_ISREG(attr.mode):
-            return None
-        return Found(Place(parent, last), attr, way, aside=True)
+    async def _look(self, bucket: Bucket, route: Route) -> Found | None:
+        visitor, guard = bucket.visitor, route.guard
+        if route.is_complete:
+            name, attr = await self.step(guard.ino, route.parts[-1], visitor)
+            if attr is not None and stat.S_ISREG(attr.mode):
+                return Found(Place(guard.ino, name), attr, visitor.caller)
+        if hidden := await self._hidden(bucket, route):
+            return hidden[0]
+        if _is_folder(route) and not guard.size:
+            with unless(errno.ENOENT):
+                if not await folders.is_prefix(self.files, guard.ino):
+                    return Found(route.way[-1], guard, visitor.caller)
+        return None
 
-    async def follow(
-        self, parent: int, names: list[bytes], visitor: Visitor
-    ) -> tuple[tuple[Place, ...], int | None]:
-        """Go as far as there are directories; None: not to the last one."""
-        way, reached = await self._descend(parent, names, visitor)
-        return way, reached if len(way) == len(names) else None
-
-    async def _descend(
-        self, parent: int, names: list[bytes], visitor: Visitor
-    ) -> tuple[tuple[Place, ...], int]:
-        """Give the way as far as there are directories, and the one that it ends in."""
-        way: list[Place] = []
-        for name in names:
-            attr = await self._lookup(parent, name, visitor)
-            if attr is None or not stat.S_ISDIR(attr.mode):
-                break
-            way.append(Place(parent, name))
-            parent = attr.ino
-        return tuple(way), parent
-
-    async def entries(self, ino: int, *, unfinished: bool = False) -> list[tuple[bytes, int, bool]]:
-        """List a directory that only the gateway uses: name, inode, whether it is a directory."""
-        return [
-            (entry.name, entry.ino, stat.S_ISDIR(entry.kind))
-            async for page in self.files.pages(ino, plain=True)
-            for entry in page
-            if unfinished or not entry.name.startswith(keys.UNFINISHED)
-        ]
-
-    async def _lookup(self, parent: int, name: bytes, visitor: Visitor) -> Attr | None:
-        if visitor is not ITSELF and not keys.is_part(name):
-            return None
-        try:
-            return await self.files.lookup(parent, name, caller=visitor.caller)
-        except FsError as error:
-            if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
-                raise
-            return None
+    async def _hidden(self, bucket: Bucket, route: Route) -> list[Found]:
+        """Find the files of a key in areas. Only races and renames leave more than one."""
+        found = []
+        async for area, rest in self.areas.on(bucket, route):
+            *names, last = keys.names_aside(rest)
+            parent = await self.areas.directory(area, [keys.KEYS, *names])
+            attr = None if parent is None else await self.child(parent, last, area.visitor)
+            if parent is not None and attr is not None and stat.S_ISREG(attr.mode):
+                found.append(Found(Place(parent, last), attr, area.visitor.caller, aside=True))
+        return found
 
     # --- making
 
-    async def check_writable(self, bucket: Bucket, key: bytes) -> None:
+    async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
         """Refuse a key whose object the visitor may not make or remove. Raises AccessDenied."""
-        await anew(partial(self._writable, bucket, key))
-
-    async def _writable(self, bucket: Bucket, key: bytes) -> Place:
-        """Give `_nearest`, if the visitor may add to that directory."""
-        nearest = await self._nearest(bucket, key)
-        access.may_add(await self.files.getattr(nearest.parent), bucket.visitor.caller)
-        return nearest
-
-    async def _nearest(self, bucket: Bucket, key: bytes) -> Place:
-        """Give the last directory that there is on the way to a key, and the key's name in it."""
-        names = _parts(key)
-        way, parent = await self._descend(bucket.ino, names[:-1], bucket.visitor)
-        return Place(parent, names[len(way)])
+        route = await anew(partial(self.route, bucket, key))
+        route.check_addition(bucket.visitor.caller)
+        return route
 
     async def near(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is; of a new one a directory to inherit from, and no name.
@@ -215,171 +152,123 @@ class Tree:
         Makes nothing. Raises AccessDenied; ENOENT when something went meanwhile.
         """
         visitor = bucket.visitor
-        parent, name = await self._writable(bucket, key)
-        found = await self.look(bucket, key)
+        route = await self.check_writable(bucket, key)
+        found = await self._look(bucket, route)
         if found is not None and stat.S_ISREG(found.attr.mode):
-            return Spot(*found.place, visitor, None if found.aside else visitor.caller)
-        if all(map(keys.is_part, _parts(key))) and not await self._lookup(parent, name, visitor):
-            return Spot(parent, b"", visitor, visitor.caller)
-        return Spot(bucket.ino, b"", visitor, None)  # it will lie aside
+            return Spot(*found.place, visitor, found.caller, route=route)
+        if not self.files.annexes.available and not all(map(keys.is_part, route.parts)):
+            return Spot(bucket.ino, b"", visitor, None, route=route)  # the quota tree of `.s3`
+        return Spot(route.guard.ino, b"", visitor, visitor.caller, route=route)
 
     async def place(self, bucket: Bucket, key: bytes) -> Spot:
         """Give where an object is to be; its directories are there on return."""
         return await anew(partial(self._place, bucket, key))
 
     async def _place(self, bucket: Bucket, key: bytes) -> Spot:
-        *directories, last = _parts(key)
-        visitor = bucket.visitor
-        parent: int | None = bucket.ino
-        for name in directories:
-            if parent is None or not keys.is_part(name):
-                parent = None
-                break
-            parent = await self._enter(parent, name, visitor)
-        if parent is not None and keys.is_part(last):
-            there = await self._lookup(parent, last, visitor)
-            taken = there is not None and not stat.S_ISREG(there.mode)
-            if there is None:  # the object may lie aside still, where something else had its name
-                taken = await self._look_aside(bucket, key) is not None
-            if not taken:
-                return Spot(parent, last, visitor, visitor.caller)
-        await self._writable(bucket, key)  # nobody checks where only the gateway looks
-        *directories, last = keys.names_aside(key)
-        return Spot(await self._enter_aside(bucket, directories), last, visitor, None)
+        route = await self.route(bucket, key, make=True)
+        found = await self._look(bucket, route)
+        if found is None or stat.S_ISDIR(found.attr.mode):
+            return await self.new_spot(bucket, route)
+        return Spot(*found.place, bucket.visitor, found.caller, route=route, occupied=found.aside)
 
-    async def enter_aside(self, bucket: Bucket, names: list[bytes]) -> int:
-        """Give a directory that only the gateway uses; it and those above are made if missing."""
-        return await anew(partial(self._enter_aside, bucket, names))
-
-    async def _enter_aside(self, bucket: Bucket, names: list[bytes]) -> int:
-        parent = bucket.ino
-        for name in names:
-            made = await self._enter(parent, name, ITSELF)
-            if made is None:
-                raise S3Error("InternalError", f"{name!r} in bucket {bucket.name} is no directory")
-            parent = made
-        return parent
-
-    async def _enter(self, parent: int, name: bytes, visitor: Visitor) -> int | None:
-        """Give a directory, made if it is missing; None when something else has the name.
-
-        Raises ENOENT when it, or `parent`, has gone with its last key.
-        """
-        for _ in range(TRIES):
-            attr = await self._lookup(parent, name, visitor)
-            if attr is not None:
-                return attr.ino if stat.S_ISDIR(attr.mode) else None
-            with unless(errno.EEXIST):
-                return await self._make(parent, name, visitor)
-        raise S3Error("ServiceUnavailable", f"directory {name!r} comes and goes")
-
-    async def _make(self, parent: int, name: bytes, visitor: Visitor) -> int:
-        """Make a directory for keys. It is marked before it has its name, or it were an object."""
-        files, caller = self.files, visitor.caller
-        async with self._unfinished.name(parent, is_directory=True) as unfinished:
-            attr = await files.mkdir(
-                parent, unfinished, 0o711 if visitor is ITSELF else 0o777, uid=visitor.uid,
-                gid=visitor.gid, umask=UMASK, caller=caller,
-            )  # fmt: skip
-            await files.setxattr(attr.ino, FOLDER, b"1")
-            await files.rename(parent, unfinished, parent, name, RENAME_NOREPLACE, caller=caller)
-        return attr.ino
+    async def new_spot(self, bucket: Bucket, route: Route) -> Spot:
+        """Return the place that a new object gets. The caller has checked permissions."""
+        visitor, parent, last = bucket.visitor, route.guard.ino, route.parts[-1]
+        if route.is_complete and keys.is_part(last):
+            there = await self.child(parent, last, visitor)
+            if there is None or stat.S_ISREG(there.mode):
+                return Spot(parent, last, visitor, visitor.caller, route=route)
+        area, rest = await self.areas.home(bucket, route)
+        *names, last = keys.names_aside(rest)
+        parent = await self.areas.enter(area, [keys.KEYS, *names])
+        return Spot(parent, last, visitor, area.visitor.caller, route=route)
 
     # --- removing
+
+    async def check_removable(self, bucket: Bucket, key: bytes, found: Found) -> Route:
+        """Refuse to remove an object or a version. Raises AccessDenied."""
+        route, caller = await self.route(bucket, key), bucket.visitor.caller
+        if found.aside:
+            route.check_removal(found.attr, caller)
+        else:
+            parent = await self.files.getattr(found.place.parent)
+            access.may_remove(parent, found.attr, caller)
+            protection.check_entries(parent.ino, parent, removes=True)
+        return route
 
     async def remove_found(self, bucket: Bucket, key: bytes, found: Found) -> bool:
         """Remove this file of a key and no other; False: it does not have the name any more.
 
         Directories made for keys go with it if they are empty then.
         """
-        if not found.aside and (hidden := await self._look_aside(bucket, key)) is not None:
-            await self.remove_found(bucket, key, hidden)  # of when a directory stood in its way
-        if found.aside:
-            await self.check_writable(bucket, key)
-        caller = None if found.aside else bucket.visitor.caller
+        route = await self.check_removable(bucket, key, found)
+        for hidden in await self._hidden(bucket, route):
+            if hidden.place != found.place:  # it would take the place of the object
+                with unless(errno.EPERM):
+                    route.check_removal(hidden.attr, bucket.visitor.caller)
+                    await self._remove(hidden)
+        if not await self._remove(found):
+            return False
+        await self.leave(bucket, key, deleted=True, emptied=True)
+        return True
+
+    async def _remove(self, found: Found) -> bool:
         try:
             if stat.S_ISDIR(found.attr.mode):
-                await self.files.rmdir(*found.place, caller=caller)
+                await self.files.rmdir(*found.place, caller=found.caller)
             else:
-                await self.files.unlink(*found.place, ino=found.attr.ino, caller=caller)
+                await self.files.unlink(*found.place, ino=found.attr.ino, caller=found.caller)
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.ESTALE, errno.EISDIR}:
                 raise
             return False
-        await (self.leave(bucket, key) if found.aside else self._clear_shown(bucket, found.way))
         return True
 
-    async def leave(self, bucket: Bucket, key: bytes) -> None:
-        """Clear both ways to a key: the one aside, and the one that programs see."""
-        way, _ = await self.follow(bucket.ino, keys.names_aside(key)[:-1], ITSELF)
-        await self.clear(way, ITSELF)
-        way, _ = await self.follow(bucket.ino, _parts(key)[:-1], bucket.visitor)
-        await self._clear_shown(bucket, way)
+    async def leave(
+        self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
+    ) -> None:
+        """Remove the directories of a key that hold nothing any more, hidden and visible.
 
-    async def _clear_shown(self, bucket: Bucket, way: tuple[Place, ...]) -> None:
-        """Clear a way up to a directory that has a key of its own."""
-        for depth in range(len(way), 0, -1):
-            place, key = way[depth - 1], b"".join(step.name + b"/" for step in way[:depth])
-            if not await self._is_unused(place) or await self._look_aside(bucket, key) is not None:
-                return
-            if not await self._rmdir(place, bucket.visitor):
-                return
-
-    async def clear(self, way: tuple[Place, ...], visitor: Visitor) -> None:
-        """Remove directories that were made for keys and are empty, innermost first."""
-        for place in reversed(way):
-            if not (await self._is_unused(place) and await self._rmdir(place, visitor)):
-                return
-
-    async def _is_unused(self, place: Place) -> bool:
-        """Tell whether a directory was made for keys and is empty, once it is swept."""
-        try:
-            attr = await self.files.lookup(*place)
-            if attr.size > LEFT_MAX or not await self.is_made(attr.ino):
-                return False
-            entries = await self.entries(attr.ino, unfinished=True) if attr.size else []
-            return await self._unfinished.sweep(attr.ino, entries, self._clock.time_ns())
-        except FsError:
-            return False  # it has gone
-
-    async def _rmdir(self, place: Place, visitor: Visitor) -> bool:
-        try:
-            await self.files.rmdir(*place, caller=visitor.caller)
-        except FsError:
-            return False  # somebody uses it
-        return True
-
-
-async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
-    """Do work that begins at a bucket; again when a file or directory that it found has gone.
-
-    Objects are replaced, and directories go with their last key, between any two steps.
-    """
-    for _ in range(TRIES):
+        `deleted`: the request deletes the key, so a directory that the key names goes whoever made
+        it. `emptied`: a file was removed, which must not turn its directory into an object.
+        """
+        route = await self.route(bucket, key)
+        async for area, rest in self.areas.on(bucket, route):
+            names = keys.names_aside(rest)
+            await self.areas.clear(area, [keys.KEYS, *names[:-1]])
+            await self.areas.clear(area, [keys.OLDER, *names])
+        named = deleted and _is_folder(route)
         with unless(errno.ENOENT):
-            return await work()
-    raise busy()
+            for depth in range(len(route.way), 0, -1):
+                place = route.way[depth - 1]
+                attr = await self.files.lookup(*place)
+                own_key = b"/".join([*route.parts[:depth], b""])
+                if not await self._clear(bucket, own_key, place, attr, named=named):
+                    if emptied and await self._shows_nothing(attr):
+                        await folders.mark_emptied(self.files, attr)
+                    return
+                named, emptied = False, True
+
+    async def _clear(
+        self, bucket: Bucket, key: bytes, place: Place, attr: Attr, *, named: bool
+    ) -> bool:
+        """Remove a directory that is empty and has no key of its own; tell whether it went."""
+        if not stat.S_ISDIR(attr.mode) or attr.size > LEFT_MAX:
+            return False
+        if not named and not await folders.is_disposable(self.files, attr):
+            return False
+        if not await self.is_vacant(attr) or await self._hidden(
+            bucket, await self.route(bucket, key)
+        ):
+            return False
+        return await self.try_rmdir(place, bucket.visitor)
+
+    async def _shows_nothing(self, directory: Attr) -> bool:
+        if not stat.S_ISDIR(directory.mode) or directory.size > 1:
+            return False
+        return not directory.size or await self.areas.annex(directory.ino) is not None
 
 
-@contextmanager
-def unless(number: int) -> Iterator[None]:
-    """Let one errno pass: somebody else did it."""
-    try:
-        yield
-    except FsError as error:
-        if error.errno != number:
-            raise
-
-
-def busy() -> S3Error:
-    """Give the error for an object that was another at each of `TRIES` looks."""
-    return S3Error("ServiceUnavailable", "others change this object all the time; try again")
-
-
-def _parts(key: bytes) -> list[bytes]:
-    """Take a key apart at its slashes. Raises KeyTooLongError, InvalidArgument."""
-    if not key:
-        raise S3Error("InvalidArgument", "the request names no key")
-    if len(key) > keys.KEY_BYTES_MAX:
-        raise S3Error("KeyTooLongError", f"a key has at most {keys.KEY_BYTES_MAX} bytes")
-    return key.split(b"/")
+def _is_folder(route: Route) -> bool:
+    """Tell whether a key ends with `/` and names a directory that exists."""
+    return route.is_complete and not route.parts[-1]

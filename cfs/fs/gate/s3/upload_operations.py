@@ -13,7 +13,7 @@ from cfs.fs.gate.s3.bucket_operations import BucketOperations, encoding_of, fold
 from cfs.fs.gate.s3.checksum_join import joined_etag
 from cfs.fs.gate.s3.conditions import xml_date
 from cfs.fs.gate.s3.documents import Content, Tree, document, parse
-from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.errors import S3Error, translated
 from cfs.fs.gate.s3.listing import KEYS_MAX, folded
 from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, read_notes, size_of
 from cfs.fs.gate.s3.object_operations import (
@@ -52,8 +52,7 @@ class UploadOperations:
     async def begin(self, ask: Ask) -> Response:
         """`CreateMultipartUpload`."""
         bucket = await self._buckets.open(ask, writes=True)
-        user = ask.user.user if ask.user is not None else ""
-        record = record_of(ask.key, user, noted(told(ask)), ask.headers)
+        record = record_of(ask.key, _name(ask), noted(told(ask)), ask.headers)
         upload = await self._uploads.begin(bucket, ask.key, record)
         said: list[tuple[str, Content]] = [
             ("Bucket", ask.bucket), ("Key", _text(ask.key)), ("UploadId", upload),
@@ -69,7 +68,7 @@ class UploadOperations:
 
     async def put_part(self, ask: Ask) -> Response:
         """`UploadPart`."""
-        bucket, upload = await self._open(ask, writes=True)
+        bucket, upload = await self._open(ask)
         payload = Payload(ask.request, ask.signed, md5=True)
         goal = self._uploads.goal(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
         stored = await self._writer.put(goal, payload, Notes(), {})
@@ -80,7 +79,7 @@ class UploadOperations:
     async def copy_part(self, ask: Ask) -> Response:
         """`UploadPartCopy`: the part refers to the bytes of the source."""
         found, notes, _ = await self._objects.source(ask)
-        bucket, upload = await self._open(ask, writes=True)
+        bucket, upload = await self._open(ask)
         size = size_of(found.attr)
         wish = ask.headers.get("x-amz-copy-source-range")
         span = Span(0, size) if wish is None else exact_range(wish, size)
@@ -101,7 +100,7 @@ class UploadOperations:
         wanted = [_wanted(one) for one in parse(body, "CompleteMultipartUpload").all("Part")]
         bucket = await self._buckets.open(ask, writes=True)
         try:
-            upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+            upload = await self._own(bucket, ask)
             expected = ask.headers.get(digests.PREFIX + upload.record.algorithm, "")
             join = await self._uploads.plan(bucket, upload, wanted, expected)
             _check_size(ask, sum(join.notes.parts))
@@ -127,7 +126,7 @@ class UploadOperations:
         self, bucket: Bucket, ask: Ask, wanted: list[Wanted], error: FsError | S3Error
     ) -> Notes:
         """Give what is noted of the object if the upload became that; else raise `error`."""
-        if isinstance(error, S3Error) and error.name not in _GONE:
+        if translated(error).name not in _GONE:
             raise error
         found = await self._objects.tree.look(bucket, ask.key)
         if found is None:
@@ -136,14 +135,14 @@ class UploadOperations:
         if not notes.parts or notes.etag != joined_etag([part.etag.strip('"') for part in wanted]):
             raise error
         with suppress(S3Error, FsError):  # it is still there if a gateway died while ending it
-            upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
-            await self._uploads.remove(bucket, upload)
+            await self._uploads.remove(await self._own(bucket, ask))
         return notes
 
     async def abort(self, ask: Ask) -> Response:
         """`AbortMultipartUpload`."""
-        bucket, upload = await self._open(ask, writes=True)
-        await self._uploads.remove(bucket, upload)
+        bucket = await self._buckets.open(ask, writes=True)
+        upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+        await self._uploads.abort(bucket, upload, _name(ask))
         return Response(status=204)
 
     async def remove_bucket(self, ask: Ask) -> Response:
@@ -159,7 +158,10 @@ class UploadOperations:
 
     async def list_parts(self, ask: Ask) -> Response:
         """`ListParts`."""
-        _, upload = await self._open(ask)
+        bucket = await self._buckets.open(ask)
+        upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+        if not upload.is_of(bucket.visitor, _name(ask)):
+            await self._uploads.check_removable(bucket, upload)
         after = ask.number("part-number-marker", 0, PARTS_MAX)
         most = ask.number("max-parts", KEYS_MAX, KEYS_MAX)
         parts = [part for part in await self._uploads.parts(upload) if part.number > after]
@@ -210,11 +212,21 @@ class UploadOperations:
         said += [("CommonPrefixes", [("Prefix", encode(fold))]) for fold in common]
         return xml("ListMultipartUploadsResult", said)
 
-    async def _open(self, ask: Ask, *, writes: bool = False) -> tuple[Bucket, Upload]:
-        bucket = await self._buckets.open(ask, writes=writes)
-        if writes:
-            await self._objects.tree.check_writable(bucket, ask.key)
-        return bucket, await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+    async def _open(self, ask: Ask) -> tuple[Bucket, Upload]:
+        bucket = await self._buckets.open(ask, writes=True)
+        return bucket, await self._own(bucket, ask)
+
+    async def _own(self, bucket: Bucket, ask: Ask) -> Upload:
+        """Find the upload that a request adds to or completes. Raises AccessDenied."""
+        await self._objects.tree.check_writable(bucket, ask.key)
+        upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
+        if not upload.is_of(bucket.visitor, _name(ask)):
+            raise S3Error("AccessDenied", f"upload {upload.id} was begun by another user")
+        return upload
+
+
+def _name(ask: Ask) -> str:
+    return "" if ask.user is None else ask.user.user
 
 
 def _following(uploads: list[Upload], marker: bytes, after: str) -> list[Upload]:

@@ -1,34 +1,42 @@
 """Objects that come in parts: each part a file, joined by reference.
 
-    .s3/uploads/ID/          in the bucket's directory; the attribute `user.s3.upload` says of what
-    .s3/uploads/ID/00001     a part, an object like others
+    uploads/ID/          in the area of the bucket's directory (`areas`); its attribute
+                         `user.s3.upload` says of what
+    uploads/ID/00001     a part, a file that only the upload's owner may read
 
 Every gateway can go on with an upload, after any restart. What is left of one that nobody ends
-stays until it is aborted.
+stays until it is aborted. Only the user who began an upload adds to it or completes it; a user who
+could remove that user's file from the key's directory may abort it. A file lock on the upload's
+directory lets one request at a time end it.
 """
 
 from __future__ import annotations
 
 import errno
+import itertools
 import stat
-from collections.abc import Mapping
-from itertools import pairwise
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
+import trio
 
-from cfs.core.api.meta import Attr
-from cfs.core.errors import FsError
+from cfs.core.api.meta import Attr, LockKind
+from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
+from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import checksum_join, digests, keys, leftovers
+from cfs.fs.gate.s3.areas import Area
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import PARTS_MAX, Notes, is_word, read_notes
 from cfs.fs.gate.s3.object_operations import copy_span
 from cfs.fs.gate.s3.reading import Span
 from cfs.fs.gate.s3.scalars import read_decimal
-from cfs.fs.gate.s3.tree import ITSELF, Bucket, Found, Goal, Place, Spot, Tree, unless
+from cfs.fs.gate.s3.tree import Bucket, Found, Goal, Place, Spot, Tree, Visitor, anew, unless
 from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import Stored, Writer
 from cfs.net.ports import Entropy
@@ -54,6 +62,8 @@ class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
     algorithm: str = ""
     """The checksum that parts are to have."""
     composite: bool = False
+    uid: int | None = None
+    """Of the user who began it; None in what earlier releases wrote, where `user` counts."""
 
 
 class Upload(NamedTuple):
@@ -62,11 +72,18 @@ class Upload(NamedTuple):
     id: str
     directory: Attr
     record: Record
+    area: Area
 
     @property
     def key(self) -> bytes:
         """Of the object that it is to be."""
         return unquote_to_bytes(self.record.key)
+
+    def is_of(self, visitor: Visitor, user: str = "") -> bool:
+        """Tell whether a visitor, whose access key names `user`, began it or is root."""
+        if self.record.uid is None and user and user == self.record.user:
+            return True
+        return visitor.caller is None or visitor.uid == self.record.uid
 
 
 class Part(NamedTuple):
@@ -111,52 +128,75 @@ class Uploads:
         self._writer = writer
         self._versions = versions
         self._entropy = entropy
+        self._owners = itertools.count(1)
 
     async def begin(self, bucket: Bucket, key: bytes, record: Record) -> str:
         """Begin an upload; give its id. Raises AccessDenied."""
         await self._tree.check_writable(bucket, key)
         upload = self._entropy.random_bytes(ID_CHARACTERS // 2).hex()
-        names = [keys.ASIDE, keys.UPLOADS, upload.encode()]
-        ino = await self._tree.enter_aside(bucket, names)
-        await self._files.setxattr(ino, XATTR, msgspec.json.encode(record))
+        record.uid = bucket.visitor.uid
+
+        async def make() -> None:
+            area = await self._tree.areas.make(bucket, bucket.ino)
+            ino = await self._tree.areas.enter(area, [keys.UPLOADS, upload.encode()])
+            await self._files.setxattr(ino, XATTR, msgspec.json.encode(record))
+
+        await anew(make)
         await self._files.sync_names()
         return upload
 
     async def find(self, bucket: Bucket, upload: str, key: bytes | None = None) -> Upload:
         """Find an upload, of a key if one is given. Raises NoSuchUpload."""
         if len(upload) == ID_CHARACTERS and is_word(upload):
-            names = [keys.ASIDE, keys.UPLOADS, upload.encode()]
-            _, ino = await self._tree.follow(bucket.ino, names, ITSELF)
-            found = None if ino is None else await self._read(upload, ino)
-            if found is not None and key in {None, found.key}:
-                return found
+            async for area in self._tree.areas.of(bucket):
+                ino = await self._tree.areas.directory(area, [keys.UPLOADS, upload.encode()])
+                found = None if ino is None else await self._read(area, upload, ino)
+                if found is not None and key in {None, found.key}:
+                    return found
         raise S3Error("NoSuchUpload", f"there is no upload {upload}: it was completed or aborted")
 
-    async def _read(self, upload: str, ino: int) -> Upload | None:
+    async def _read(self, area: Area, upload: str, ino: int) -> Upload | None:
         try:
             attr = await self._files.getattr(ino)
-            return Upload(upload, attr, _DECODER.decode(await self._files.getxattr(ino, XATTR)))
+            record = _DECODER.decode(await self._files.getxattr(ino, XATTR))
         except (FsError, *UNREADABLE):
             return None  # it ends at this moment
+        return Upload(upload, attr, record, area)
 
     async def all(self, bucket: Bucket) -> list[Upload]:
-        """List all uploads, by key and age."""
-        _, ino = await self._tree.follow(bucket.ino, [keys.ASIDE, keys.UPLOADS], ITSELF)
-        found: list[Upload] = []
+        """List the uploads whose keys the visitor could list, and the visitor's own.
 
-        async def read(entry: tuple[str, int]) -> None:
+        They come by key and age.
+        """
+        found: dict[str, Upload] = {}
+
+        async def read(entry: tuple[Area, str, int]) -> None:
             upload = await self._read(*entry)
-            if upload is not None:
-                found.append(upload)
+            if upload is not None and await self._may_see(bucket, upload):
+                found[upload.id] = upload
 
-        if ino is not None:
-            entries = await self._tree.entries(ino)
-            await run_all(
-                read,
-                [(name.decode(), child) for name, child, _ in entries if name.isascii()],
-                at_once=AT_ONCE,
-            )
-        return sorted(found, key=lambda one: (one.key, one.directory.btime_ns, one.id))
+        async for area in self._tree.areas.of(bucket):
+            ino = await self._tree.areas.directory(area, [keys.UPLOADS])
+            with unless(errno.ENOENT):
+                entries = [] if ino is None else await self._tree.entries(ino)
+                named = [(area, name.decode(), one) for name, one, _ in entries if name.isascii()]
+                await run_all(read, named, at_once=AT_ONCE)
+        return sorted(found.values(), key=lambda one: (one.key, one.directory.btime_ns, one.id))
+
+    async def _may_see(self, bucket: Bucket, upload: Upload) -> bool:
+        if upload.is_of(bucket.visitor):
+            return True
+        with unless(errno.EACCES), suppress(S3Error):
+            guard = (await self._tree.route(bucket, upload.key)).guard
+            access.check(guard, bucket.visitor.caller, access.READ)
+            return True
+        return False
+
+    async def check_removable(self, bucket: Bucket, upload: Upload) -> None:
+        """Refuse a visitor who could not remove the object of an upload. Raises AccessDenied."""
+        route = await self._tree.route(bucket, upload.key)
+        as_file = msgspec.structs.replace(upload.directory, uid=upload.record.uid or 0)
+        route.check_removal(as_file, bucket.visitor.caller)
 
     # --- parts
 
@@ -166,8 +206,10 @@ class Uploads:
             raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
 
         async def find() -> Spot:
-            directory = (await self.find(bucket, upload.id)).directory.ino
-            return Spot(directory, b"%05d" % number, bucket.visitor, None)
+            now, owner = await self.find(bucket, upload.id), bucket.visitor
+            if now.record.uid not in {None, owner.uid} and owner.caller is None:
+                owner = Visitor(now.record.uid or 0, owner.gid, None)  # its owner must read it
+            return Spot(now.directory.ino, b"%05d" % number, owner, now.area.visitor.caller)
 
         return Goal(find)
 
@@ -198,7 +240,9 @@ class Uploads:
         name = upload.record.algorithm
         if expected and name and notes.checksum.get(name, expected) != expected:
             raise S3Error("BadDigest", f"the parts do not give the {name.upper()} that is expected")
-        return Join(upload, parts, notes, await self._versions.begin(bucket, upload.key, notes))
+        goal = await self._versions.begin(bucket, upload.key, notes)
+        notes.upload = upload.id
+        return Join(upload, parts, notes, goal)
 
     async def complete(self, bucket: Bucket, join: Join, conditions: Mapping[str, str]) -> Stored:
         """Join parts to an object; then the upload is over. Raises S3Error."""
@@ -206,15 +250,55 @@ class Uploads:
         async def fill(handle: int) -> Notes:
             at = 0
             for part in join.parts:
-                found = Found(Place(0, b""), part.attr, (), aside=True)
-                owner = Bucket(bucket.name, bucket.ino, ITSELF)
-                await copy_span(self._files, found, owner, handle, at, Span(0, part.attr.size))
+                found = Found(Place(0, b""), part.attr, None, aside=True)
+                await copy_span(self._files, found, bucket, handle, at, Span(0, part.attr.size))
                 at += part.attr.size
             return join.notes
 
-        stored = await self._writer.put_filled(join.goal, fill, conditions)
-        await self.remove(bucket, join.upload)
+        async with self._alone(join.upload):
+            upload = await self.find(bucket, join.upload.id)
+            if await self._is_stored(bucket, upload):  # by a gateway that died before it was done
+                raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
+            async with self._counted_once(join.parts):
+                stored = await self._writer.put_filled(join.goal, fill, conditions)
+            await self.remove(upload)
         return stored
+
+    async def _is_stored(self, bucket: Bucket, upload: Upload) -> bool:
+        found = await self._tree.look(bucket, upload.key)
+        with unless(errno.ENOENT):
+            if found is not None:
+                return (await read_notes(self._files, found.attr)).upload == upload.id
+        return False
+
+    @asynccontextmanager
+    async def _alone(self, upload: Upload) -> AsyncIterator[None]:
+        """Wait until no other request of any gateway is ending an upload. Raises NoSuchUpload."""
+        lock = partial(self._files.setlk, upload.directory.ino, next(self._owners), 0, 0)
+        try:
+            try:
+                await lock(LockKind.WRITE, 0, wait=True, flock=True)
+            except FsError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+                raise S3Error("NoSuchUpload", f"upload {upload.id} has just ended") from None
+            yield
+        finally:
+            with trio.CancelScope(shield=True), suppress(CfsError):
+                await lock(LockKind.NONE, 0, wait=False, flock=True)
+
+    @asynccontextmanager
+    async def _counted_once(self, parts: list[Part]) -> AsyncIterator[None]:
+        """Take parts out of the quotas while the object grows; count them again if that fails."""
+        annexes = self._files.annexes
+        inos = [part.attr.ino for part in parts] if annexes.available else []
+        try:
+            await run_all(partial(annexes.set_exempt, exempt=True), inos, at_once=AT_ONCE)
+            yield
+        except BaseException:
+            with trio.CancelScope(shield=True), suppress(CfsError):
+                await run_all(partial(annexes.set_exempt, exempt=False), inos, at_once=AT_ONCE)
+            raise
 
     def _notes(self, record: Record, parts: list[Part]) -> Notes:
         """Give what is to be noted of the whole."""
@@ -237,28 +321,39 @@ class Uploads:
             notes.part_sums = {name: sums}
         return notes
 
-    async def remove(self, bucket: Bucket, upload: Upload) -> None:
-        """End an upload: its parts go."""
-        ino = upload.directory.ino
+    async def abort(self, bucket: Bucket, upload: Upload, user: str = "") -> None:
+        """End an upload without an object. Raises AccessDenied, NoSuchUpload."""
+        if not upload.is_of(bucket.visitor, user):
+            await self.check_removable(bucket, upload)
+        async with self._alone(upload):
+            await self.remove(await self.find(bucket, upload.id))
+
+    async def remove(self, upload: Upload) -> None:
+        """Remove an upload and its parts. The caller has checked permissions."""
+        ino, area = upload.directory.ino, upload.area
 
         async def unlink(entry: tuple[bytes, int, bool]) -> None:
             with unless(errno.ENOENT):
-                await self._files.unlink(ino, entry[0])
+                await self._files.unlink(ino, entry[0], caller=area.visitor.caller)
 
-        await run_all(unlink, await self._tree.entries(ino, unfinished=True), at_once=AT_ONCE)
-        names = [keys.ASIDE, keys.UPLOADS, upload.id.encode()]
-        way, _ = await self._tree.follow(bucket.ino, names, ITSELF)
-        await self._tree.clear(way, ITSELF)
+        with unless(errno.ENOENT):
+            await run_all(unlink, await self._tree.entries(ino, unfinished=True), at_once=AT_ONCE)
+        names = [keys.UPLOADS, upload.id.encode()]
+        await self._tree.areas.clear(area, names)
+        if not area.is_annex and (annex := await self._tree.areas.annex(area.place.parent)):
+            await self._tree.areas.clear(annex, names)  # it may have been migrated meanwhile
         await self._files.sync_names()
 
     async def end_if_alone(self, bucket: Bucket) -> bool:
         """End the uploads of a bucket without objects, and empty it; tell whether it was one."""
-        _, uploads = await self._tree.follow(bucket.ino, [keys.ASIDE, keys.UPLOADS], ITSELF)
-        if await leftovers.find(self._tree, bucket.ino, but=uploads) is None:
+        areas = self._tree.areas
+        uploads = {await areas.directory(area, [keys.UPLOADS]) async for area in areas.of(bucket)}
+        if await leftovers.find(self._tree, bucket, but=uploads) is None:
             return False
         for upload in await self.all(bucket):
-            await self.remove(bucket, upload)
-        await leftovers.remove(self._tree, bucket.ino)
+            with suppress(S3Error):  # it has ended meanwhile
+                await self.abort(bucket, upload)
+        await leftovers.remove(self._tree, bucket)
         return True
 
 
@@ -266,7 +361,7 @@ def chosen(wanted: list[Wanted], there: list[Part]) -> list[Part]:
     """Give the parts that are named to be joined. Raises InvalidPart and its like."""
     if not wanted:
         raise S3Error("MalformedXML", "name the parts that are to be joined")
-    if any(one.number >= other.number for one, other in pairwise(wanted)):
+    if any(one.number >= other.number for one, other in itertools.pairwise(wanted)):
         raise S3Error("InvalidPartOrder", "parts are named in the order of their numbers")
     known = {part.number: part for part in there}
     found = []

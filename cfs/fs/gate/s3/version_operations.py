@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from cfs.core.meta import access
 from cfs.fs.gate.s3.ask import Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations, encoding_of, folding
 from cfs.fs.gate.s3.conditions import xml_date
 from cfs.fs.gate.s3.documents import Content
-from cfs.fs.gate.s3.listing import AT_ONCE, KEYS_MAX, Lister, Wish, folded
-from cfs.fs.gate.s3.notes import size_of
+from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.listing import AT_ONCE, KEYS_MAX, Entry, Lister, Page, Wish
+from cfs.fs.gate.s3.notes import concealed, listed_notes, size_of
 from cfs.fs.gate.s3.tree import Bucket
 from cfs.fs.gate.s3.versions import NULL, Version, Versions
 from cfs.net.http.message import Response
@@ -29,7 +33,9 @@ class VersionOperations:
         prefix, delimiter, marker = map(ask.key_in, ("prefix", "delimiter", "key-marker"))
         most = ask.number("max-keys", KEYS_MAX, KEYS_MAX)
         after = ask.query.get("version-id-marker", "")
-        wish = Wish(prefix, delimiter, marker, most, going_on=bool(marker))
+        if after and not marker:
+            raise S3Error("InvalidArgument", "version-id-marker needs a key-marker")
+        wish = Wish(prefix, delimiter, marker, most, going_on=bool(marker), versions=True)
         found, more = await self._from(bucket, wish, after)
         shown = found[:most]
         said: list[tuple[str, Content]] = [
@@ -56,61 +62,68 @@ class VersionOperations:
 
         `after`: a version of the key at which the page before this one ended.
         """
-        page = await self._lister.page(bucket, wish)
-        kept = await self._versions.directories(bucket)
-        current = {entry.key: entry for entry in page.entries}
-        if after and (entry := await self._lister.entry(bucket, wish.after)) is not None:
-            current[wish.after] = entry
-        folds = set(page.common)
-        ahead = _ahead({*kept, *current}, folds, wish, page.last, within=bool(after))
-        begun = ahead[: wish.most + 1]
+        found: list[Version | bytes] = []
+        if after and wish.after.startswith(wish.prefix) and wish.most:
+            found += await self._rest_of(bucket, wish.after, after)
+        while wish.most and len(found) <= wish.most:
+            page = await self._lister.page(bucket, wish._replace(most=wish.most + 1 - len(found)))
+            current = {entry.key: entry for entry in page.entries}
+            names = sorted({*current, *page.with_history, *page.common})
+            for at in range(0, len(names), AT_ONCE):
+                if len(found) <= wish.most:
+                    found += await self._expanded(bucket, names[at : at + AT_ONCE], page, current)
+            if not page.last:
+                break
+            wish = wish._replace(after=page.last, going_on=True)
+        return found, len(found) > wish.most
+
+    async def _expanded(
+        self, bucket: Bucket, names: list[bytes], page: Page, current: Mapping[bytes, Entry]
+    ) -> list[Version | bytes]:
+        """Replace each key by its versions; common prefixes stay."""
         older: dict[bytes, list[Version]] = {}
 
         async def look(key: bytes) -> None:
             but = current[key].attr.ino if key in current else 0
-            older[key] = await self._versions.of(key, kept[key], but)
+            older[key] = await self._versions.of(bucket, key, but)
 
-        await run_all(look, [key for key in begun if key in kept and key not in folds],
-                      at_once=AT_ONCE)  # fmt: skip
+        await run_all(look, set(page.with_history).intersection(names))
         found: list[Version | bytes] = []
-        for one in begun:
-            if one in folds:
-                found.append(one)
-                continue
-            versions = older.get(one, [])
-            if one in current:
-                entry = current[one]
-                versions.insert(0, Version(one, entry.notes.id or NULL, entry.attr, entry.notes))
-            if versions:
-                versions[0] = versions[0]._replace(latest=True)
-            if one == wish.after:
-                ids = [version.id for version in versions]
-                del versions[: ids.index(after) + 1 if after in ids else 0]
-            found += versions
-        more = bool(page.last) or len(ahead) > len(begun) or len(found) > wish.most
-        if more and begun and not found:  # all of these went at this very moment
-            return await self._from(bucket, wish._replace(after=begun[-1]), "")
-        return found, wish.most > 0 and more
+        common = set(page.common)
+        for name in names:
+            found += [name] if name in common else _all(bucket, current.get(name), older.get(name))
+        return found
+
+    async def _rest_of(self, bucket: Bucket, key: bytes, after: str) -> list[Version]:
+        """Give the versions of a key that follow one of them."""
+        page = await self._lister.page(bucket, Wish(prefix=key, most=1, versions=True))
+        entry = next((entry for entry in page.entries if entry.key == key), None)
+        older = None
+        if key in page.with_history:
+            older = await self._versions.of(bucket, key, entry.attr.ino if entry else 0)
+        versions = _all(bucket, entry, older)
+        ids = [version.id for version in versions]
+        return versions[ids.index(after) + 1 if after in ids else 0 :]
 
 
-def _ahead(
-    known: set[bytes], folds: set[bytes], wish: Wish, last: bytes, *, within: bool
-) -> list[bytes]:
-    """Give the keys and common prefixes of a page in order; `folds`: those known, more are added.
-
-    `last`: where the page ends. `within`: the one before it ended within the versions of a key.
-    """
-    names = []
-    for key in known:
-        over = key < wish.after or (key == wish.after and not within)
-        fold = folded(key, wish.prefix, wish.delimiter)
-        if over or not key.startswith(wish.prefix) or (last and key > last):
-            continue
-        if not fold:
-            names.append(key)
-        elif fold > wish.after:
-            folds.add(fold)
-    return sorted([*folds, *names])
+def _all(bucket: Bucket, entry: Entry | None, older: list[Version] | None) -> list[Version]:
+    """Give all versions of a key, with digests only of those that the visitor may read."""
+    versions = list(older or ())
+    if entry is not None:
+        versions.insert(0, Version(entry.key, entry.notes.id or NULL, entry.attr, entry.notes))
+    if versions:
+        versions[0] = versions[0]._replace(latest=True)
+    caller = bucket.visitor.caller
+    newest = next((one.attr for one in versions if not one.notes.deleted), None)
+    if caller is None or newest is None:
+        return versions
+    is_open = access.permits(newest, caller, access.READ)
+    return [
+        one._replace(notes=listed_notes(one.attr, one.notes, caller))
+        if is_open or one.attr.uid == caller.uid
+        else one._replace(notes=concealed(one.attr, one.notes))
+        for one in versions
+    ]
 
 
 def _element(ask: Ask, version: Version, key: str) -> tuple[str, Content]:

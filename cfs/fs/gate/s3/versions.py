@@ -1,16 +1,18 @@
-"""Older versions of objects, in buckets whose owner wants them kept.
+"""Noncurrent versions of objects, in buckets whose owner wants them kept.
 
-    .s3/versions/=KEY/ID     in the bucket's directory: a version that was replaced or removed once
+    versions/=REST/ID     in a hidden area (`areas`): a version that was replaced or removed once
 
-`KEY` is quoted, and in pieces if it is long, as in `keys`. An object that is replaced or removed
-gets its name there before it loses the other, so it is never without one. Ids begin with the time,
-counted backwards, so that the newest comes first. What a program wrote, and what was put before the
-bucket kept versions, has the id `null`. A removal leaves a marker: an empty version that says so.
+An object that is replaced or removed gets its name there before it loses the other, so it is never
+without one. Ids begin with the time, counted backwards, so that the newest comes first. What a
+program wrote, and what was put before the bucket kept versions, has the id `null`. A removal leaves
+a marker: an empty version that says so.
 
 Any number of requests may work on one key. Each removes the very file that it looked at, and looks
 again when another has moved or removed that. A name here goes only with its version, for a request
 that is about to replace the object relies on it: so a version that is the object again has both.
 
+A user may remove a version who could remove it from the key's directory. Reading another user's
+version also needs read permission on the newest one, so that `chmod` closes a file's history too.
 Programs on a mount that change a file or remove it leave no version.
 """
 
@@ -22,28 +24,17 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NamedTuple
 
-from cfs.core.api.meta import Attr
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, notes_of, read_notes
+from cfs.fs.gate.s3.notes import EMPTY, XATTR, Notes, is_word, key_digest, notes_of, read_notes
+from cfs.fs.gate.s3.relocation import Relocation
 from cfs.fs.gate.s3.settings import read_settings
-from cfs.fs.gate.s3.tree import (
-    ITSELF,
-    TRIES,
-    Bucket,
-    Found,
-    Goal,
-    Place,
-    Spot,
-    Tree,
-    anew,
-    busy,
-    unless,
-)
+from cfs.fs.gate.s3.tree import TRIES, Bucket, Found, Goal, Place, Spot, Tree, anew, busy, unless
 from cfs.fs.gate.s3.unfinished import Unfinished
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.ports import Entropy, WallClock
@@ -66,6 +57,21 @@ class Version(NamedTuple):
     latest: bool = False
 
 
+class _Kept(NamedTuple):
+    """The name of a version in an area; the newest sorts first."""
+
+    name: bytes
+    ino: int
+    parent: int
+    caller: Caller | None
+    """On whose behalf the area is changed."""
+
+    @property
+    def id(self) -> str:
+        text = self.name.decode()
+        return NULL if text.endswith(NULL) else text
+
+
 class Versions:
     """The versions of one file system's objects."""
 
@@ -76,6 +82,7 @@ class Versions:
         self._clock = clock
         self._entropy = entropy
         self._unfinished = Unfinished(tree.files, entropy)
+        self._relocation = Relocation(tree)
 
     def new_id(self) -> str:
         """Give an id that sorts before all earlier ones."""
@@ -85,6 +92,7 @@ class Versions:
         """Say where a new object is to be, and what becomes of the one there; name its version."""
         versioning = (await read_settings(self._files, bucket.ino)).versioning
         notes.id = self.new_id() if versioning == ENABLED else ""
+        notes.key, notes.upload = key_digest(bucket.name, key), ""
 
         async def keep(attr: Attr) -> None:
             await self._keep(bucket, key, attr, versioning)
@@ -100,24 +108,53 @@ class Versions:
         """Give an object that is about to lose its name another; SUSPENDED keeps no `null`."""
         version = (await read_notes(self._files, attr)).id
         if versioning == SUSPENDED:
-            await self._forget(bucket, key, NULL)
+            await self._forget_null(bucket, key)
             if not version:
                 return
-        name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
-        directory = await self._tree.enter_aside(bucket, _names(key))
-        if not version and any(ino == attr.ino for _, ino in await self._kept(directory)):
+        if not version and any(one.ino == attr.ino for one in await self._kept(bucket, key)):
             return  # under the time that it had then
+        name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
+        directory, _ = await self._enter(bucket, key)
         with unless(errno.EEXIST):
             await self._files.link(attr.ino, directory, name.encode())
+
+    async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
+        """Return the directory for new versions of a key, and on whose behalf it is changed."""
+
+        async def enter() -> tuple[int, Caller | None]:
+            areas = self._tree.areas
+            area, rest = await areas.home(bucket, await self._tree.route(bucket, key))
+            names = [keys.OLDER, *keys.names_aside(rest)]
+            return await areas.enter(area, names), area.visitor.caller
+
+        return await anew(enter)
 
     # --- finding
 
     async def find(self, bucket: Bucket, key: bytes, version: str) -> Found:
-        """Find a version of an object. Raises NoSuchVersion."""
+        """Find a version of an object to read it. Raises NoSuchVersion, AccessDenied."""
+        found = await self.locate(bucket, key, version)
+        caller = bucket.visitor.caller
+        if found.older and caller is not None and caller.uid != found.attr.uid:
+            access.check(await self._newest_file(bucket, key) or found.attr, caller, access.READ)
+        return found
+
+    async def locate(self, bucket: Bucket, key: bytes, version: str) -> Found:
+        """Find a version, whether or not the visitor may read it. Raises NoSuchVersion."""
         found = await self._look(bucket, key, version)
         if found is None:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
         return found
+
+    async def _newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
+        """Return the newest version that is no delete marker."""
+        if (current := await self._tree.look(bucket, key)) is not None:
+            return current.attr
+        for one in await self._kept(bucket, key):
+            with unless(errno.ENOENT):
+                if not await self._is_marker(one.ino):
+                    return await self._files.getattr(one.ino)
+        return None
 
     async def _look(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
         """Look where the object is first: a version leaves that place for the other."""
@@ -131,54 +168,46 @@ class Versions:
         return None
 
     async def _older(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
-        way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        for name, ino in await self._kept(directory):
-            if _id(name) == version:
+        for one in await self._kept(bucket, key):
+            if one.id == version:
                 with unless(errno.ENOENT):
-                    attr = await self._files.getattr(ino)
-                    return Found(Place(directory or 0, name), attr, way, aside=True)
+                    attr, place = await self._files.getattr(one.ino), Place(one.parent, one.name)
+                    return Found(place, attr, one.caller, aside=True, older=True)
         return None
 
-    async def _kept(self, directory: int | None) -> list[tuple[bytes, int]]:
-        """List the versions kept of an object, newest first."""
-        found = []
-        with unless(errno.ENOENT):  # it goes with its last version
-            found = [] if directory is None else await self._tree.entries(directory)
-        return sorted((name, ino) for name, ino, is_directory in found if not is_directory)
+    async def _kept(self, bucket: Bucket, key: bytes) -> list[_Kept]:
+        """List the names of an object's versions in all areas, newest first."""
+        tree, found = self._tree, []
+        async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
+            directory = await tree.areas.directory(area, [keys.OLDER, *keys.names_aside(rest)])
+            if directory is None:
+                continue
+            with unless(errno.ENOENT):  # it goes with its last version
+                found += [
+                    _Kept(name, ino, directory, area.visitor.caller)
+                    for name, ino, is_directory in await tree.entries(directory)
+                    if not is_directory and is_word(name.decode("latin-1"))
+                ]
+        return sorted(found, key=lambda one: one.name)
 
     async def newest(self, bucket: Bucket, key: bytes) -> Notes | None:
         """Give what is noted of the newest version that is kept, if there is one."""
-        _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        kept = await self._kept(directory)
-        return (
-            await read_notes(self._files, await self._files.getattr(kept[0][1])) if kept else None
-        )
+        kept = await self._kept(bucket, key)
+        if not kept:
+            return None
+        return await read_notes(self._files, await self._files.getattr(kept[0].ino))
 
-    async def directories(self, bucket: Bucket) -> dict[bytes, int]:
-        """Give the keys of which versions are kept, and the directory that has them."""
-        _, top = await self._tree.follow(bucket.ino, [keys.ASIDE, keys.OLDER], ITSELF)
-        found: dict[bytes, int] = {}
-        todo: list[tuple[int, list[bytes]]] = [] if top is None else [(top, [])]
-        while todo:
-            ino, way = todo.pop()
-            for name, child, _ in await self._tree.entries(ino):
-                if name.startswith(keys.MORE):
-                    todo.append((child, [*way, name]))
-                else:
-                    found[keys.key_aside([*way, name])] = child
-        return found
-
-    async def of(self, key: bytes, directory: int, but: int = 0) -> list[Version]:
-        """Give the versions that are kept in an object's directory, the newest first.
+    async def of(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Version]:
+        """Give the versions that are kept of an object, the newest first.
 
         `but`: the inode that is the object now.
         """
-        kept = [(name, ino) for name, ino in await self._kept(directory) if ino != but]
-        known = await describe(self._files, [ino for _, ino in kept], XATTR)
+        kept = {one.name: one for one in await self._kept(bucket, key) if one.ino != but}.values()
+        known = await describe(self._files, [one.ino for one in kept], XATTR)
         return [
-            Version(key, _id(name), known[ino].attr, notes_of(*known[ino]))
-            for name, ino in kept
-            if ino in known
+            Version(key, one.id, known[one.ino].attr, notes_of(*known[one.ino]))
+            for one in kept
+            if one.ino in known
         ]
 
     # --- removing
@@ -189,19 +218,24 @@ class Versions:
         if versioning:
             await self._tree.check_writable(bucket, key)
         gone = await self._displace(bucket, key, versioning, condition)
-        if not versioning:
-            return ""
+        marker = await self._mark(bucket, key, versioning) if versioning else ""
+        if gone is not None:
+            if versioning:
+                await self._hide(bucket, key, gone.attr.ino)
+            await self._relocation.unblock(bucket, key)
+        return marker
+
+    async def _mark(self, bucket: Bucket, key: bytes, versioning: str) -> str:
+        """Store a delete marker; return its id."""
         version = self.new_id() if versioning == ENABLED else ""
         name = version or f"{self.new_id()[:16]}{NULL}"
 
         async def find() -> Spot:
-            directory = await self._tree.enter_aside(bucket, _names(key))
-            return Spot(directory, name.encode(), bucket.visitor, None)
+            directory, caller = await self._enter(bucket, key)
+            return Spot(directory, name.encode(), bucket.visitor, caller)
 
         marker = Notes(id=version, deleted=True, etag=EMPTY)
         await self._writer.put_bytes(Goal(find), b"", marker, {})
-        if gone is not None:
-            await self._hide(bucket, key, gone.attr.ino)
         return version or NULL
 
     async def _displace(
@@ -211,15 +245,16 @@ class Versions:
         for _ in range(TRIES):
             found = await self._tree.look(bucket, key)
             if found is None:
-                await self._tree.leave(bucket, key)  # see `leftovers`
+                await self._tree.leave(bucket, key, deleted=True)  # see `leftovers`
                 return None
             with unless(errno.ENOENT):
+                await self._tree.check_removable(bucket, key, found)
                 if condition is not None:
                     await condition(found)
                 if versioning and stat.S_ISREG(found.attr.mode):
                     await self._keep(bucket, key, found.attr, versioning)
                 removed = await self._tree.remove_found(bucket, key, found)
-                if removed or not (versioning or condition):  # or it was replaced: gone as well
+                if removed or not (versioning or condition or found.aside):  # or it was replaced
                     return found
         raise busy()
 
@@ -239,91 +274,88 @@ class Versions:
         marker = False
         with unless(errno.ENOENT):
             if (found := await self._look(bucket, key, version)) is not None:
+                await self._tree.check_removable(bucket, key, found)
                 if condition is not None:
                     await condition(found)
+                await self._check_unlocked(found.attr.ino)
                 marker = (await read_notes(self._files, found.attr)).deleted
                 await self._step_back(bucket, key, found)
                 await self._unname(bucket, key, found.attr.ino)
         await anew(lambda: self._restore(bucket, key))
         await self._tree.leave(bucket, key)  # see `leftovers`
+        await self._relocation.unblock(bucket, key)
         return marker
+
+    async def _check_unlocked(self, ino: int) -> None:
+        """Refuse to take any name from a locked version: the shard guards only the last one."""
+        if self._files.retention.is_locked(await self._files.getattr(ino)):
+            raise FsError(errno.EPERM, "the version is protected by Object Lock", protected=True)
 
     async def _step_back(self, bucket: Bucket, key: bytes, found: Found) -> None:
         """Let the next version replace one that is the object, so that there is one all the time.
 
         Whoever moves either of them meanwhile comes first; `_restore` sees to the rest.
         """
-        _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        if directory is None or directory == found.place.parent or stat.S_ISDIR(found.attr.mode):
+        if found.older or stat.S_ISDIR(found.attr.mode):
             return
-        older = [(name, ino) for name, ino in await self._kept(directory) if ino != found.attr.ino]
-        with unless(errno.ENOENT), unless(errno.ESTALE):
-            if not older or await self._is_marker(older[0][1]):
+        older = [one for one in await self._kept(bucket, key) if one.ino != found.attr.ino]
+        with unless(errno.ENOENT, errno.ESTALE):
+            if not older or await self._is_marker(older[0].ino):
                 return
-            (kept, ino), (parent, name) = older[0], found.place
-            caller = None if found.aside else bucket.visitor.caller
-            access.may_remove(await self._files.getattr(parent), found.attr, caller)
+            parent, name = found.place
+            # unchecked: the visitor may remove the object, and the next version may be another's
             async with self._unfinished.name(parent) as unfinished:
-                await self._files.link(ino, parent, unfinished)
+                await self._files.link(older[0].ino, parent, unfinished)
                 await self._files.rename(parent, unfinished, parent, name, replaces=found.attr.ino)
-            await self._confirm(bucket, key, Place(directory, kept), ino)
+            await self._confirm(bucket, key, older[0])
 
     async def _unname(self, bucket: Bucket, key: bytes, ino: int) -> None:
         """Take all its names from a version, also those that others give it meanwhile."""
         for _ in range(TRIES):
-            _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-            names = [name for name, kept in await self._kept(directory) if kept == ino]
+            names = [one for one in await self._kept(bucket, key) if one.ino == ino]
             found = await self._tree.look(bucket, key)
             if found is not None and found.attr.ino == ino:
                 await self._tree.remove_found(bucket, key, found)
             elif not names:
                 return
-            for name in names:
-                with unless(errno.ENOENT):
-                    await self._files.unlink(directory or 0, name)
+            for one in names:
+                await self._unlink(one)
         raise busy()
 
-    async def _restore(self, bucket: Bucket, key: bytes) -> None:
-        """Let the newest version be the object, where there is none and it is no marker."""
-        way, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        kept = await self._kept(directory)
-        if directory is not None and kept and await self._tree.look(bucket, key) is None:
-            await self._bring_back(bucket, key, Place(directory, kept[0][0]), kept[0][1])
-        await self._tree.clear(way, ITSELF)
+    async def _unlink(self, kept: _Kept) -> None:
+        with unless(errno.ENOENT):
+            await self._files.unlink(kept.parent, kept.name, caller=kept.caller)
 
-    async def _bring_back(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
-        """Let a kept version be the object, unless another is by now. Raises ENOENT: it went."""
-        if await self._is_marker(ino):
+    async def _restore(self, bucket: Bucket, key: bytes) -> None:
+        """Let the newest version be the object, where there is none and it is no marker.
+
+        Raises ENOENT when that version went meanwhile.
+        """
+        kept = await self._kept(bucket, key)
+        if not kept or await self._tree.look(bucket, key) or await self._is_marker(kept[0].ino):
             return
         spot = await self._tree.place(bucket, key)
         with unless(errno.EEXIST):
-            await self._files.link(ino, spot.parent, spot.name)
-            await self._confirm(bucket, key, place, ino)
+            await self._files.link(kept[0].ino, spot.parent, spot.name)
+            await self._confirm(bucket, key, kept[0])
 
-    async def _confirm(self, bucket: Bucket, key: bytes, place: Place, ino: int) -> None:
+    async def _confirm(self, bucket: Bucket, key: bytes, back: _Kept) -> None:
         """Take a version that came back away again if a removal crossed that. Raises ENOENT."""
-        kept = await self._kept(place.parent)
-        if (place.name, ino) not in kept:  # removed meanwhile; a link takes from the trash, too
-            await self._unname(bucket, key, ino)
+        kept = await self._kept(bucket, key)
+        if back[:2] not in [one[:2] for one in kept]:  # a link takes from the trash, too
+            await self._unname(bucket, key, back.ino)
             raise FsError(errno.ENOENT)
-        if kept[0][0] < place.name and await self._is_marker(kept[0][1]):
-            await self._hide(bucket, key, ino)
+        if kept[0].name < back.name and await self._is_marker(kept[0].ino):
+            await self._hide(bucket, key, back.ino)
 
     async def _is_marker(self, ino: int) -> bool:
         return (await read_notes(self._files, await self._files.getattr(ino))).deleted
 
-    async def _forget(self, bucket: Bucket, key: bytes, version: str) -> None:
-        _, directory = await self._tree.follow(bucket.ino, _names(key), ITSELF)
-        for name, _ in await self._kept(directory):
-            if _id(name) == version and directory is not None:
+    async def _forget_null(self, bucket: Bucket, key: bytes) -> None:
+        route = await self._tree.route(bucket, key)
+        for one in await self._kept(bucket, key):
+            if one.id == NULL:
                 with unless(errno.ENOENT):
-                    await self._files.unlink(directory, name)
-
-
-def _names(key: bytes) -> list[bytes]:
-    return [keys.ASIDE, keys.OLDER, *keys.names_aside(key)[2:]]
-
-
-def _id(name: bytes) -> str:
-    text = name.decode("ascii", "replace")
-    return NULL if text.endswith(NULL) else text
+                    route.check_removal(await self._files.getattr(one.ino), bucket.visitor.caller)
+                    await self._check_unlocked(one.ino)
+                    await self._unlink(one)

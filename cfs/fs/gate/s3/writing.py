@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
@@ -20,16 +19,17 @@ import trio
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, FsError
+from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
 from cfs.fs.client.landing import Landing
 from cfs.fs.client.names import RENAME_NOREPLACE
-from cfs.fs.gate.s3 import digests
+from cfs.fs.gate.s3 import digests, inheritance
 from cfs.fs.gate.s3.checking import DUE_MAX, Checks
 from cfs.fs.gate.s3.conditions import check_write
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.notes import XATTR, Notes, read_notes
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import TRIES, UMASK, Goal, Spot, Tree, anew, busy, unless
+from cfs.fs.gate.s3.tree import TRIES, UMASK, Goal, Route, Spot, Tree, anew, busy, unless
 from cfs.fs.gate.s3.unfinished import Unfinished
 from cfs.net.ports import Entropy, Threads
 
@@ -37,7 +37,6 @@ SMALL_BYTES = 1 << 20
 """A body up to this length is held in memory."""
 PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
-MODE = 0o666
 
 Fill = Callable[[int], Awaitable[Notes]]
 """Writes the bytes of an object to an open file; gives what is to be noted of it."""
@@ -84,7 +83,7 @@ class Writer:
 
         async def store(spot: Spot, there: Attr | None) -> Stored:
             async with self._unfinished.name(spot.parent) as name:
-                return await self._put_bytes(spot, name, there, data, notes, conditions)
+                return await self._put_bytes(goal, spot, name, there, data, notes, conditions)
 
         return await self._settle(goal, conditions, store)
 
@@ -97,26 +96,29 @@ class Writer:
             for _ in range(TRIES):
                 spot = await goal.find()
                 there = await self._check(spot, conditions)
+                if there is None and spot.occupied:
+                    continue
                 with suppress(_Moved):
                     return await store(spot, there)
             raise busy()
 
     async def _put_bytes(
-        self, spot: Spot, name: bytes, there: Attr | None, data: bytes, notes: Notes,
+        self, goal: Goal, spot: Spot, name: bytes, there: Attr | None, data: bytes, notes: Notes,
         conditions: Mapping[str, str],
     ) -> Stored:  # fmt: skip
         files, parent = self._files, spot.parent
         try:
             handle, attr = await files.create_file(
-                parent, name, _mode(there), os.O_WRONLY | os.O_EXCL, uid=spot.owner.uid,
-                gid=spot.owner.gid, umask=0 if there else UMASK, caller=spot.caller,
+                parent, name, inheritance.first_mode(spot, there), os.O_WRONLY | os.O_EXCL,
+                uid=spot.owner.uid, gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
             )  # fmt: skip
         except FsError as error:
             raise _moved(error) from None
         try:
+            await self._prepare(goal, spot, attr, there)
             if data:
                 await files.write(handle, 0, data)
-            notes.version = attr.data_version + bool(data)
+            notes.ino, notes.version = attr.ino, attr.data_version + bool(data)
             await files.setxattr(attr.ino, XATTR, notes.encoded())
             await self._rename(spot, name, there, conditions)
             await files.fsync(handle)
@@ -138,8 +140,8 @@ class Writer:
             spot = await (goal.near or goal.find)()
             there = await self._check(spot, conditions)
             return await files.create_unnamed(
-                spot.parent, _mode(there), os.O_RDWR, uid=spot.owner.uid, gid=spot.owner.gid,
-                umask=0 if there else UMASK, caller=spot.caller,
+                spot.parent, inheritance.first_mode(spot, there), os.O_RDWR, uid=spot.owner.uid,
+                gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
             )  # fmt: skip
 
         handle, attr = await anew(begin)
@@ -147,18 +149,24 @@ class Writer:
             notes = await fill(handle)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
-            notes.version = attr.data_version
+            notes.ino, notes.version = attr.ino, attr.data_version
             await files.setxattr(attr.ino, XATTR, notes.encoded())
 
             async def name(spot: Spot, there: Attr | None) -> Stored:
+                await self._prepare(goal, spot, await files.getattr(attr.ino), there)
                 await self._name(spot, attr.ino, there, conditions)
                 await files.fsync(handle)
-                return Stored(attr, notes)
+                return Stored(await files.getattr(attr.ino), notes)
 
             return await self._settle(goal, conditions, name)
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
+
+    async def _prepare(self, goal: Goal, spot: Spot, attr: Attr, there: Attr | None) -> None:
+        await inheritance.settle(self._files, attr, spot, there)
+        if goal.prepare is not None:
+            await goal.prepare(await self._files.getattr(attr.ino), there)
 
     async def _name(
         self, spot: Spot, ino: int, there: Attr | None, conditions: Mapping[str, str]
@@ -181,7 +189,8 @@ class Writer:
         self, spot: Spot, name: bytes, there: Attr | None, conditions: Mapping[str, str]
     ) -> None:
         """Let a file take the place of the object that conditions were held against."""
-        must = spot.keep is not None or "if-match" in conditions or "if-none-match" in conditions
+        must = "if-match" in conditions or "if-none-match" in conditions
+        must |= spot.keep is not None or _is_hidden(spot)
         replaces = -1 if not must else 0 if there is None else there.ino
         flags = RENAME_NOREPLACE if must and there is None else 0
         try:
@@ -203,6 +212,8 @@ class Writer:
         if spot.name:
             with unless(errno.ENOENT):
                 there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
+        if there is not None and spot.route is not None:
+            _check_replaceable(spot, spot.route, there)
         if "if-match" in conditions or "if-none-match" in conditions:
             etag = None if there is None else (await read_notes(self._files, there)).etag
             check_write(conditions, etag)
@@ -278,9 +289,18 @@ def _moved(error: FsError) -> Exception:
     return error
 
 
-def _mode(there: Attr | None) -> int:
-    """Give the mode of a new file: that of the one it replaces."""
-    return MODE if there is None else stat.S_IMODE(there.mode) & 0o777
+def _is_hidden(spot: Spot) -> bool:
+    """Tell whether an object is stored in a hidden area, where no shard checks permissions."""
+    return spot.route is not None and spot.parent != spot.route.guard.ino
+
+
+def _check_replaceable(spot: Spot, route: Route, there: Attr) -> None:
+    """Refuse early what the rename would refuse, or would if it were checked. Raises FsError."""
+    if _is_hidden(spot):
+        route.check_removal(there, spot.owner.caller)
+    else:
+        access.may_remove(route.guard, there, spot.owner.caller)
+        protection.check_entries(route.guard.ino, route.guard, removes=True)
 
 
 def _too_large() -> S3Error:

@@ -29,6 +29,8 @@ SAMPLES = [
     meta.MakeOrphan(parent=2, mode=0o100600, uid=0, gid=0),
     Charge(ino=5, size=9),
     meta.Protect(ino=5, immutable=True),
+    meta.MakeAnnex(parent=2),
+    meta.SetExempt(ino=5, exempt=True),
 ]
 
 

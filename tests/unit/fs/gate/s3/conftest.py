@@ -1,17 +1,13 @@
 """One gateway for all tests here; each takes a bucket of its own."""
 
-import itertools
-
 import pytest
 
-from tests.unit.fs.gate.s3.served import serve
-
-NUMBERS = itertools.count(1)
+from tests.unit.fs.gate.s3.served import NUMBERS, serve
 
 
 @pytest.fixture(scope="session")
-def served():
-    with serve() as found:
+def served(request):
+    with serve(getattr(request, "param", 1)) as found:
         yield found
 
 

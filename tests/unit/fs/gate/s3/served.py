@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 import urllib.error
 import urllib.request
@@ -10,8 +11,10 @@ from collections.abc import Iterator
 from unittest import mock
 
 import boto3
+import pytest
 import trio
 from botocore.config import Config
+from msgspec.structs import replace
 
 from cfs.core.api.s3 import Access, Bucket, Key
 from cfs.fs.client.files import Files
@@ -22,21 +25,31 @@ from cfs.net.http import connection
 from cfs.net.http.service import Service
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from tests.unit.fs.client import world as world_in_memory
-from tests.unit.fs.client.world import open_world
+from tests.unit.fs.client.world import World, open_world
 
 ROOT = Key(access="ROOT", secret="root's secret", user="root", uid=0, gid=0)
 ANN = Key(access="ANN", secret="ann's secret", user="ann", uid=1001, gid=1001)
+BOB = Key(access="BOB", secret="bob's secret", user="bob", uid=1002, gid=1002)
+CYD = Key(access="CYD", secret="cyd's secret", user="cyd", uid=1003, gid=1003, groups=(1001,))
 GUEST = Key(
     access="GUEST", secret="guest", user="root", uid=0, gid=0,
     grants={"shown": "read", "inbox": "write"},
 )  # fmt: skip
 BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
+NUMBERS = itertools.count(1)
+"""For the names of buckets; not in `conftest`, which is imported under two names."""
+BOTH_LAYOUTS = pytest.mark.parametrize(
+    "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
+)
+"""Runs a test at level 1, where hidden state is in `.s3`, and at level 4."""
 
 
 class Served:
     """The gateway, and a second client of the same files, as a mount has it."""
 
-    def __init__(self) -> None:
+    def __init__(self, level: int) -> None:
+        self.level = level
+        self.world: World
         self.port = 0
         self.files: Files
         self.gateway: Gateway
@@ -60,6 +73,12 @@ class Served:
         """Call an async function where the gateway runs."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
+    def raise_level(self, level: int) -> None:
+        """Let the cluster and all its clients be at a higher level."""
+        self.level, self.world.map = level, replace(self.world.map, level=level)
+        for files in self.world.clients.values():
+            files.client.router._view.map = self.world.map
+
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         with mock.patch.object(world_in_memory, "Clock", SystemClock):
@@ -67,6 +86,8 @@ class Served:
 
     async def _serve(self) -> None:
         async with open_world() as world, trio.open_nursery() as nursery:
+            self.world = world
+            world.map = replace(world.map, level=self.level)
             access = AccessTable(self._access)
             await nursery.start(access.run)
             self.gateway = gateway = Gateway(
@@ -82,13 +103,13 @@ class Served:
             nursery.cancel_scope.cancel()
 
     async def _access(self) -> Access:
-        return Access(keys=(ROOT, ANN, GUEST), buckets=BUCKETS)
+        return Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
 
 
 @contextlib.contextmanager
-def serve() -> Iterator[Served]:
+def serve(level: int = 1) -> Iterator[Served]:
     connection._LOG = mock.Mock()  # another thread's lines would land between those of pytest
-    served = Served()
+    served = Served(level)
     served._thread.start()
     assert served._ready.wait(20)
     yield served

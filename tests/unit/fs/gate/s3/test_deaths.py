@@ -19,10 +19,11 @@ from cfs.core.api import meta
 from cfs.core.errors import Unavailable
 from cfs.fs.gate.s3.writing import SMALL_BYTES
 from tests.unit.fs.gate.s3.conftest import NUMBERS
-from tests.unit.fs.gate.s3.served import Served
+from tests.unit.fs.gate.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gate.s3.test_versions import keep, versions_of
 
+pytestmark = BOTH_LAYOUTS
 STEPS = ("mkdir", "create_file", "setxattr", "link", "rename", "unlink", "rmdir")
 STEPS_MAX = 40
 HOUR_NS = 3600 * 10**9

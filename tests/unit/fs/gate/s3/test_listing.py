@@ -6,8 +6,10 @@ import random
 import pytest
 
 from cfs.fs.gate.s3 import order
+from tests.unit.fs.gate.s3.served import BOTH_LAYOUTS
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
+pytestmark = BOTH_LAYOUTS
 KEYS = [
     "a", "a b", "a+b", "a-b", "a.b", "a/b", "a/c/d", "a0", "b/", "b/x", "b//y", "c", "c/d", "é/1",
     "é/2", "z/y/x/w", "zz",

@@ -6,7 +6,9 @@ from datetime import timedelta
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.unit.fs.gate.s3.served import ANN, ask
+from tests.unit.fs.gate.s3.served import ANN, BOTH_LAYOUTS, ask
+
+pytestmark = BOTH_LAYOUTS
 
 
 def code_of(function, **arguments):

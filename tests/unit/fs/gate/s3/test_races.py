@@ -16,10 +16,12 @@ import trio
 from cfs.core.errors import FsError
 from cfs.fs.gate.s3 import order
 from cfs.fs.gate.s3.settings import DAY_MS
-from tests.unit.fs.gate.s3.served import Served
+from tests.unit.fs.gate.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gate.s3.test_settings import next_millisecond, sweep
 from tests.unit.fs.gate.s3.test_versions import keep, versions_of
 
+pytestmark = BOTH_LAYOUTS
 STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
 """By which an older version replaces the object."""
 
@@ -207,14 +209,13 @@ def test_a_removal_spares_an_object_that_is_about_to_come(s3, served, here) -> N
 
 def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> None:
     s3.put_object(**here, Body=b"old")
-    old = served.do(served.files.walk, f"/{here['Bucket']}/d/k")
-    served.do(lambda: served.files.setattr(old.ino, mtime_ns=old.mtime_ns - 3 * DAY_MS * 10**6))
+    arrived_ns = next_millisecond()
     rule = {"Prefix": "", "Status": "Enabled", "Expiration": {"Days": 2}}
     s3.put_bucket_lifecycle_configuration(
         Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
     )
     with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
-        served.do(served.gateway.expiry.look)
+        sweep(served, arrived_ns, days=2)
     assert body_of(s3, **here) == b"new"
 
 

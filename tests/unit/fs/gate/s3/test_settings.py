@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
-from tests.unit.fs.gate.s3.served import ask
+from tests.unit.fs.gate.s3.served import BOTH_LAYOUTS, ask
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
 
@@ -60,13 +60,21 @@ def test_pages_of_other_sites(s3, served, bucket):
     assert ask(url, "OPTIONS", headers=page)[0] == 403
 
 
-async def age(files, path, seconds):
-    """Make a file older than it is."""
-    attr = await files.walk(path)
-    then = time.time_ns() - seconds * 10**9
-    await files.setattr(attr.ino, mtime_ns=then)
+def next_millisecond() -> int:
+    """Return the time, and wait until the clock is in a later millisecond."""
+    now_ns = time.time_ns()
+    time.sleep(0.002)
+    return now_ns
 
 
+def sweep(served, since_ns: int, days: int) -> None:
+    """Apply lifecycle rules as if it were some days after a moment."""
+    later = mock.Mock(time_ns=lambda: since_ns + days * 86_400 * 10**9)
+    with mock.patch.object(served.gateway.expiry, "_clock", later):
+        served.do(served.gateway.expiry.look)
+
+
+@BOTH_LAYOUTS
 def test_rules_for_objects_that_go(s3, served, bucket):
     rule = {
         "ID": "old logs", "Status": "Enabled", "Expiration": {"Days": 3},
@@ -75,14 +83,13 @@ def test_rules_for_objects_that_go(s3, served, bucket):
     here = {"Bucket": bucket}
     s3.put_bucket_lifecycle_configuration(**here, LifecycleConfiguration={"Rules": [rule]})
     assert s3.get_bucket_lifecycle_configuration(**here)["Rules"] == [rule]
-    for key in ("logs/old", "logs/other", "logs/new", "logs//old", "else/old"):
+    for key in ("logs/old", "logs/other", "logs//old", "else/old"):
         tagging = "a=c" if key == "logs/other" else "a=b"
         s3.put_object(**here, Key=key, Body=b"x", Tagging=tagging)
-        if key != "logs/new":
-            path = ".s3/keys/=logs%2F%2Fold" if key == "logs//old" else key
-            served.do(age, served.files, f"/{bucket}/{path}", 4 * 86_400)
+    arrived_ns = next_millisecond()
+    s3.put_object(**here, Key="logs/new", Body=b"x", Tagging="a=b")
     s3.create_multipart_upload(**here, Key="logs/part")
-    served.do(served.gateway.expiry.look)
+    sweep(served, arrived_ns, days=3)
     assert keys_of(s3, bucket) == ["else/old", "logs/new", "logs/other"]
     assert len(s3.list_multipart_uploads(**here)["Uploads"]) == 1
     s3.delete_bucket_lifecycle(**here)
@@ -113,6 +120,7 @@ def test_rules_come_back_as_they_were_sent(s3, bucket):
     assert code_of(put, LifecycleConfiguration={"Rules": [moves]}) == "NotImplemented"
 
 
+@BOTH_LAYOUTS
 def test_rules_for_older_versions(s3, served, bucket):
     """A rule removes what it names: the newest ones stay, other tags, and the object itself."""
     here = {"Bucket": bucket}

@@ -11,9 +11,10 @@ from boto3.s3.transfer import TransferConfig
 from botocore.exceptions import ClientError
 
 from cfs.fs.gate.s3 import answers, checksum_join, digests, uploads
-from tests.unit.fs.gate.s3.served import Served
+from tests.unit.fs.gate.s3.served import BOTH_LAYOUTS, Served
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 
+pytestmark = [BOTH_LAYOUTS, pytest.mark.usefixtures("served")]
 MIB = 1 << 20
 BODIES = [b"a" * 5 * MIB, b"b" * (5 * MIB + 1), b"c" * 100]
 

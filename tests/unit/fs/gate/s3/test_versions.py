@@ -4,8 +4,10 @@ import pytest
 from botocore.exceptions import ClientError
 
 from cfs.fs.gate.s3 import order
-from tests.unit.fs.gate.s3.served import ANN
+from tests.unit.fs.gate.s3.served import ANN, BOTH_LAYOUTS
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
+
+pytestmark = BOTH_LAYOUTS
 
 
 def keep(s3, bucket, status="Enabled"):

@@ -1,0 +1,53 @@
+"""Annexes: hidden subdirectories in which gateways keep the state that belongs to a directory.
+
+An annex is an ordinary directory entry whose name contains a slash, so no path can name it and no
+earlier release can have stored it. It is therefore renamed, snapshotted, replicated and counted
+against quotas together with its directory. The shard's rules are in `cfs.core.meta.annexes`, the
+client's in `cfs.fs.client.annexes`.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+ANNEX = b"/annex"
+ANNEX_LEVEL = 4
+UPLOADS = b"uploads"
+"""The subdirectory of an annex whose files never go to the trash."""
+TRASHED_PREFIX = b".s3-"
+"""Begins the name that any other file of an annex has in the trash."""
+
+IN_ANNEX = 1 << 12
+"""Inode flag of an annex and of the directories below it."""
+EXEMPT = 1 << 13
+"""Inode flag of a file that counts against no quota."""
+
+
+class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="annex"):
+    """Create the annex of a directory: owned by root, mode 0700, in the directory's shard.
+
+    Answers the annex, then the directory. Raises EEXIST, ENOENT, ENOTDIR, EDQUOT.
+    """
+
+    LEVEL: ClassVar[int] = ANNEX_LEVEL
+
+    parent: int
+
+    @property
+    def name(self) -> bytes:
+        """The name of the new entry."""
+        return ANNEX
+
+
+class SetExempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="exempt"):
+    """Stop or resume counting a file against quotas, while another file takes over its bytes.
+
+    A quota never refuses it. Answers the inode. Raises ENOENT, EISDIR.
+    """
+
+    LEVEL: ClassVar[int] = ANNEX_LEVEL
+
+    ino: int
+    exempt: bool

@@ -1,0 +1,149 @@
+"""Keeps the state of gateways away from mounts: annexes, and the attributes named `user.s3*`.
+
+Only a *privileged* client sees that state: the S3 gateway, and the jobs that copy whole trees. For
+every other client an annex is in no listing and has no name, and from level 4 on the attributes
+cannot be listed, read or changed. Such a client removes the annex of a directory together with the
+directory, if the caller could have removed each file in it from the directory itself.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import AsyncIterator
+from typing import Protocol
+
+import msgspec
+
+from cfs.core.api.annex import ANNEX, ANNEX_LEVEL, MakeAnnex, SetExempt
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.formats import UNREADABLE
+from cfs.core.ids import Ino, shard_of
+from cfs.core.meta import access, protection
+from cfs.fs.client.client import Client
+from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, Name
+from cfs.fs.client.listing import Listed
+from cfs.fs.client.numbers import identity, refuse
+
+NOTES = b"user.s3"
+"""The attribute that describes an object; the gateway's other attributes begin with it."""
+_BELOW_NOTES = NOTES + b"."
+
+
+class Entries(Protocol):
+    """What is asked of `Names`."""
+
+    async def getattr(self, ino: int) -> Attr: ...
+    async def entry(self, parent: int, name: bytes) -> Attr: ...
+    async def remove_entry(self, parent: int, name: bytes, kind: int) -> None: ...
+
+
+class Listings(Protocol):
+    """What is asked of `Directories`."""
+
+    def pages(self, ino: int) -> AsyncIterator[list[Listed]]: ...
+
+
+class Annexes:
+    """The annex operations of `Files`."""
+
+    names: Entries
+    directories: Listings
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.privileged = False
+
+    @property
+    def available(self) -> bool:
+        """Whether the cluster's level has annexes."""
+        return self._client.router.level() >= ANNEX_LEVEL
+
+    def hides_xattr(self, name: bytes) -> bool:
+        """Tell whether an extended attribute is hidden from this client."""
+        reserved = name == NOTES or name.startswith(_BELOW_NOTES)
+        return reserved and not self.privileged and self.available
+
+    def check_name(self, name: bytes) -> None:
+        """Raise ENOENT for the name of an annex, unless this client is privileged."""
+        if name == ANNEX and not self.privileged:
+            raise FsError(errno.ENOENT)
+
+    async def make(self, parent: int) -> Attr:
+        """Create the annex of a directory. Raises as `MakeAnnex`."""
+        refuse(parent)
+        client, op = self._client, MakeAnnex(parent=parent)
+        with client.fences.request() as token:
+            at, result = await client.session.mutate(
+                shard_of(Ino(parent)), op, deadline=client.deadline()
+            )
+            annex, directory = result.attrs
+            client.cache.learn_change(directory, token)
+            entry = Name(ANNEX, annex.ino, stat.S_IFDIR, UNKNOWN_COOKIE, at)
+            client.cache.change_name(parent, entry, token)
+        return annex
+
+    async def set_exempt(self, ino: int, *, exempt: bool) -> None:
+        """Stop or resume counting a file against quotas. Raises as `SetExempt`."""
+        client, op = self._client, SetExempt(ino=ino, exempt=exempt)
+        await client.session.mutate(shard_of(Ino(ino)), op, deadline=client.deadline())
+
+    async def remove(self, ino: int, caller: Caller | None) -> bool:
+        """Remove the annex of a directory that has no other entry; tell whether there was one.
+
+        Nothing is removed, and the answer is False, if one of its files is protected or not the
+        caller's to remove.
+
+        Empty files need no permission: they stand for the directory itself or for a deletion.
+        """
+        directory = await self.names.getattr(ino)
+        if directory.size != 1:
+            return False
+        try:
+            annex = await self.names.entry(ino, ANNEX)
+            async for _, listed in self._below(annex.ino):
+                if listed.attr is not None and listed.kind == stat.S_IFREG:
+                    self._check_removal(directory, listed.attr, caller)
+            async for parent, listed in self._below(annex.ino):
+                await self.names.remove_entry(parent, listed.name, listed.kind)
+            await self.names.remove_entry(ino, ANNEX, stat.S_IFDIR)
+        except FsError as error:
+            if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.EACCES, errno.EPERM}:
+                raise
+            return False
+        return True
+
+    def _check_removal(self, directory: Attr, file: Attr, caller: Caller | None) -> None:
+        protection.check_entries(directory.ino, directory, removes=True)
+        if protection.is_locked(file.protection, self._client.clock.time_ns()):
+            raise FsError(errno.EPERM, f"inode {file.ino} is locked")
+        if file.size:
+            access.may_remove(directory, file, caller)
+
+    async def _below(self, ino: int) -> AsyncIterator[tuple[int, Listed]]:
+        """Yield every entry below a directory with its parent, a directory after its entries."""
+        async for page in self.directories.pages(ino):
+            for listed in page:
+                if listed.kind == stat.S_IFDIR:
+                    async for found in self._below(listed.ino):
+                        yield found
+                yield ino, listed
+
+
+def rebound(value: bytes, source: Attr, copy: Attr) -> bytes:
+    """Return the `NOTES` attribute for a copy that has the same bytes as its source.
+
+    The ETag in it is valid for one inode and data version (`cfs.fs.gate.s3.notes`). It is valid
+    for the copy only if it was valid for the source.
+    """
+    try:
+        notes = msgspec.json.decode(value, type=dict)
+    except UNREADABLE:
+        return value
+    ino = notes.get("ino", source.ino)
+    same = isinstance(ino, int) and ino > 0 and identity(ino) == identity(source.ino)
+    valid = same and notes.get("version") == source.data_version
+    return msgspec.json.encode(
+        notes | {"ino": copy.ino, "version": copy.data_version if valid else 0}
+    )
