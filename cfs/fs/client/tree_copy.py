@@ -153,6 +153,8 @@ class TreeCopy:
 
     async def begin(self, source: int, parent: int, name: bytes) -> None:
         """Begin at the top; a single file is taken over at once. Raises ENOENT, Refused."""
+        if b"/" in name:  # this client could name an annex, and would work in it as root
+            raise FsError(errno.EINVAL, f"{name!r} is not a file name")
         attr = await self._files.getattr(source)
         if not stat.S_ISDIR(attr.mode):
             await self._file(Listed(name, source, 0, 0, attr), parent)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
 
+from cfs.core.api.meta import Attr
 from cfs.core.meta import access
 from cfs.fs.gate.s3.ask import Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations, encoding_of, folding
@@ -13,7 +15,7 @@ from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import AT_ONCE, KEYS_MAX, Entry, Lister, Page, Wish
 from cfs.fs.gate.s3.notes import concealed, listed_notes, size_of
 from cfs.fs.gate.s3.tree import Bucket
-from cfs.fs.gate.s3.versions import NULL, Version, Versions
+from cfs.fs.gate.s3.versions import NULL, Kept, Version, Versions
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
 
@@ -64,57 +66,103 @@ class VersionOperations:
         """
         found: list[Version | bytes] = []
         if after and wish.after.startswith(wish.prefix) and wish.most:
-            found += await self._rest_of(bucket, wish.after, after)
+            found += await self._rest_of(bucket, wish.after, after, wish.most + 1)
         while wish.most and len(found) <= wish.most:
             page = await self._lister.page(bucket, wish._replace(most=wish.most + 1 - len(found)))
-            current = {entry.key: entry for entry in page.entries}
-            names = sorted({*current, *page.with_history, *page.common})
-            for at in range(0, len(names), AT_ONCE):
-                if len(found) <= wish.most:
-                    found += await self._expanded(bucket, names[at : at + AT_ONCE], page, current)
+            histories = _histories(page)
+            while histories and (room := wish.most + 1 - len(found)) > 0:
+                batch, histories = histories[:AT_ONCE], histories[AT_ONCE:]
+                found += await self._expanded(bucket, batch, room)
             if not page.last:
                 break
             wish = wish._replace(after=page.last, going_on=True)
         return found, len(found) > wish.most
 
     async def _expanded(
-        self, bucket: Bucket, names: list[bytes], page: Page, current: Mapping[bytes, Entry]
+        self, bucket: Bucket, histories: list[_History], room: int
     ) -> list[Version | bytes]:
-        """Replace each key by its versions; common prefixes stay."""
-        older: dict[bytes, list[Version]] = {}
-
-        async def look(key: bytes) -> None:
-            but = current[key].attr.ino if key in current else 0
-            older[key] = await self._versions.of(bucket, key, but)
-
-        await run_all(look, set(page.with_history).intersection(names))
+        """Give the versions of some keys, until there are `room` of them or no more."""
+        await run_all(partial(self._name, bucket), histories)
+        wanted: list[_History] = []
+        count = 0
+        for history in histories:
+            if count < room:
+                wanted.append(history)
+                count += len(history.names) + (history.entry is not None or history.is_common)
+        await run_all(partial(self._describe, room), wanted)
         found: list[Version | bytes] = []
-        common = set(page.common)
-        for name in names:
-            found += [name] if name in common else _all(bucket, current.get(name), older.get(name))
+        for history in histories:
+            if len(found) >= room:
+                break
+            await self._describe(room, history)  # only if versions went meanwhile
+            found += [history.key] if history.is_common else _shown(bucket, history.all())
         return found
 
-    async def _rest_of(self, bucket: Bucket, key: bytes, after: str) -> list[Version]:
-        """Give the versions of a key that follow one of them."""
+    async def _name(self, bucket: Bucket, history: _History) -> None:
+        if history.has_older:
+            entry = history.entry
+            names = await self._versions.names(bucket, history.key, entry.attr.ino if entry else 0)
+            # a snapshot restore may have made a copy of a noncurrent version current
+            history.names = [one for one in names if entry is None or one.id != entry.notes.id]
+
+    async def _describe(self, most: int, history: _History) -> None:
+        while history.names and (count := most - len(history.older)) > 0:
+            names, history.names = history.names[:count], history.names[count:]
+            history.older += await self._versions.described(history.key, names)
+
+    async def _rest_of(self, bucket: Bucket, key: bytes, after: str, most: int) -> list[Version]:
+        """Give the versions of a key that follow one of them; all, if that one has gone."""
         page = await self._lister.page(bucket, Wish(prefix=key, most=1, versions=True))
-        entry = next((entry for entry in page.entries if entry.key == key), None)
-        older = None
-        if key in page.with_history:
-            older = await self._versions.of(bucket, key, entry.attr.ino if entry else 0)
-        versions = _all(bucket, entry, older)
-        ids = [version.id for version in versions]
-        return versions[ids.index(after) + 1 if after in ids else 0 :]
+        history = next((one for one in _histories(page) if one.key == key), None)
+        if history is None:
+            return []
+        await self._name(bucket, history)
+        ids = [one.id for one in history.names]
+        is_current = history.entry is not None and (history.entry.notes.id or NULL) == after
+        if not is_current and after not in ids:
+            await self._describe(most, history)
+            return _shown(bucket, history.all())
+        del history.names[: 0 if is_current else ids.index(after) + 1]
+        await self._describe(most, history)
+        return _shown(bucket, history.older, await self._versions.newest_file(bucket, key))
 
 
-def _all(bucket: Bucket, entry: Entry | None, older: list[Version] | None) -> list[Version]:
-    """Give all versions of a key, with digests only of those that the visitor may read."""
-    versions = list(older or ())
-    if entry is not None:
-        versions.insert(0, Version(entry.key, entry.notes.id or NULL, entry.attr, entry.notes))
-    if versions:
-        versions[0] = versions[0]._replace(latest=True)
+@dataclass(slots=True)
+class _History:
+    """A key or a common prefix of a page, and as much of its versions as has been read."""
+
+    key: bytes
+    entry: Entry | None
+    has_older: bool
+    is_common: bool
+    names: list[Kept] = field(default_factory=list)
+    """Of the noncurrent versions that are not in `older` yet."""
+    older: list[Version] = field(default_factory=list)
+
+    def all(self) -> list[Version]:
+        """Return the versions that have been read, from the latest on."""
+        versions = list(self.older)
+        if (entry := self.entry) is not None:
+            versions.insert(0, Version(self.key, entry.notes.id or NULL, entry.attr, entry.notes))
+        return [one._replace(latest=not at) for at, one in enumerate(versions)]
+
+
+def _histories(page: Page) -> list[_History]:
+    current = {entry.key: entry for entry in page.entries}
+    older, common = set(page.with_history), set(page.common)
+    return [
+        _History(key, current.get(key), has_older=key in older, is_common=key in common)
+        for key in sorted({*current, *older, *common})
+    ]
+
+
+def _shown(bucket: Bucket, versions: list[Version], newest: Attr | None = None) -> list[Version]:
+    """Conceal the digests of versions that the visitor may not read.
+
+    `newest`: the key's newest version that is no delete marker, unless it is among `versions`.
+    """
     caller = bucket.visitor.caller
-    newest = next((one.attr for one in versions if not one.notes.deleted), None)
+    newest = newest or next((one.attr for one in versions if not one.notes.deleted), None)
     if caller is None or newest is None:
         return versions
     is_open = access.permits(newest, caller, access.READ)

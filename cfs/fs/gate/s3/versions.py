@@ -57,7 +57,7 @@ class Version(NamedTuple):
     latest: bool = False
 
 
-class _Kept(NamedTuple):
+class Kept(NamedTuple):
     """The name of a version in an area; the newest sorts first."""
 
     name: bytes
@@ -68,6 +68,7 @@ class _Kept(NamedTuple):
 
     @property
     def id(self) -> str:
+        """The version id."""
         text = self.name.decode()
         return NULL if text.endswith(NULL) else text
 
@@ -136,7 +137,7 @@ class Versions:
         found = await self.locate(bucket, key, version)
         caller = bucket.visitor.caller
         if found.older and caller is not None and caller.uid != found.attr.uid:
-            access.check(await self._newest_file(bucket, key) or found.attr, caller, access.READ)
+            access.check(await self.newest_file(bucket, key) or found.attr, caller, access.READ)
         return found
 
     async def locate(self, bucket: Bucket, key: bytes, version: str) -> Found:
@@ -146,7 +147,7 @@ class Versions:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
         return found
 
-    async def _newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
+    async def newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
         """Return the newest version that is no delete marker."""
         if (current := await self._tree.look(bucket, key)) is not None:
             return current.attr
@@ -175,7 +176,7 @@ class Versions:
                     return Found(place, attr, one.caller, aside=True, older=True)
         return None
 
-    async def _kept(self, bucket: Bucket, key: bytes) -> list[_Kept]:
+    async def _kept(self, bucket: Bucket, key: bytes) -> list[Kept]:
         """List the names of an object's versions in all areas, newest first."""
         tree, found = self._tree, []
         async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
@@ -184,7 +185,7 @@ class Versions:
                 continue
             with unless(errno.ENOENT):  # it goes with its last version
                 found += [
-                    _Kept(name, ino, directory, area.visitor.caller)
+                    Kept(name, ino, directory, area.visitor.caller)
                     for name, ino, is_directory in await tree.entries(directory)
                     if not is_directory and is_word(name.decode("latin-1"))
                 ]
@@ -198,11 +199,19 @@ class Versions:
         return await read_notes(self._files, await self._files.getattr(kept[0].ino))
 
     async def of(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Version]:
-        """Give the versions that are kept of an object, the newest first.
+        """Give the versions that are kept of an object, the newest first; see `names`."""
+        return await self.described(key, await self.names(bucket, key, but))
+
+    async def names(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Kept]:
+        """Name the versions that are kept of an object, the newest first.
 
         `but`: the inode that is the object now.
         """
-        kept = {one.name: one for one in await self._kept(bucket, key) if one.ino != but}.values()
+        kept = await self._kept(bucket, key)
+        return list({one.name: one for one in kept if one.ino != but}.values())
+
+    async def described(self, key: bytes, kept: list[Kept]) -> list[Version]:
+        """Read the attributes of versions; those that went meanwhile are left out."""
         known = await describe(self._files, [one.ino for one in kept], XATTR)
         return [
             Version(key, one.id, known[one.ino].attr, notes_of(*known[one.ino]))
@@ -322,7 +331,7 @@ class Versions:
                 await self._unlink(one)
         raise busy()
 
-    async def _unlink(self, kept: _Kept) -> None:
+    async def _unlink(self, kept: Kept) -> None:
         with unless(errno.ENOENT):
             await self._files.unlink(kept.parent, kept.name, caller=kept.caller)
 
@@ -339,7 +348,7 @@ class Versions:
             await self._files.link(kept[0].ino, spot.parent, spot.name)
             await self._confirm(bucket, key, kept[0])
 
-    async def _confirm(self, bucket: Bucket, key: bytes, back: _Kept) -> None:
+    async def _confirm(self, bucket: Bucket, key: bytes, back: Kept) -> None:
         """Take a version that came back away again if a removal crossed that. Raises ENOENT."""
         kept = await self._kept(bucket, key)
         if back[:2] not in [one[:2] for one in kept]:  # a link takes from the trash, too

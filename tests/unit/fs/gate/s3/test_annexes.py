@@ -17,6 +17,7 @@ from cfs.core.meta import commands, quota, trash
 from cfs.core.meta.quota_commands import Cap
 from cfs.fs.client.numbers import seen_in
 from cfs.fs.client.tree_copy import TreeCopy
+from cfs.fs.gate.s3 import versions
 from tests.unit.fs.client.test_tree_copy import no_pace
 from tests.unit.fs.gate.s3.mounted import Mount
 from tests.unit.fs.gate.s3.served import ANN, BOB, Served
@@ -147,6 +148,21 @@ def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, 
     assert len(read) == 3, "the directory, its versions, and those of the key"
 
 
+def test_a_page_of_versions_reads_only_those_that_it_shows(s3, bucket, monkeypatch) -> None:
+    keep(s3, bucket)
+    ids = [s3.put_object(Bucket=bucket, Key=key)["VersionId"] for key in "a" * 9 + "b" * 3]
+    read, describe = [], versions.describe
+    monkeypatch.setattr(
+        versions, "describe", lambda *asked: read.extend(asked[1]) or describe(*asked)
+    )
+    first = s3.list_object_versions(Bucket=bucket, MaxKeys=2)
+    second = s3.list_object_versions(
+        Bucket=bucket, MaxKeys=2, KeyMarker="a", VersionIdMarker=first["NextVersionIdMarker"]
+    )
+    assert [one["VersionId"] for one in first["Versions"] + second["Versions"]] == ids[8:4:-1]
+    assert len(read) == 6
+
+
 def test_parts_count_once_and_stay_out_of_the_trash(s3, served, bucket) -> None:
     Mount(served, bucket).chown("", BOB)
     bob, domain, state = served.client(BOB), Domain(USER, BOB.uid), served.world.shared.state
@@ -209,3 +225,16 @@ def test_a_snapshot_restores_versions_keys_and_etags(s3, served, bucket, caller)
     served.do(restore, mount.stat().ino)
     assert contents(ann, bucket) == before
     assert mount.names("d") == ["f"]
+
+
+def test_a_clone_cannot_be_named_into_an_annex(served, bucket) -> None:
+    mount = Mount(served, bucket)
+    mount.mkdir("forged")
+
+    async def clone(source: int, parent: int) -> None:
+        files, caller = await served.world.client("clone"), Caller(ANN.uid, ANN.gid)
+        copy = TreeCopy(files, restore=False, remove=False, caller=caller, mark=b"1", pace=no_pace)
+        await copy.begin(source, parent, ANNEX)
+
+    with pytest.raises(FsError, match="not a file name"):
+        served.do(clone, mount.stat("forged").ino, mount.stat().ino)
