@@ -39,7 +39,9 @@ cfs cluster rotate-ca
 cfs debug bundle --out /tmp/cfs-debug.tar.gz
 cfs down
 cfs explain /cfs/home/ann/thesis
+cfs failback --dry-run
 cfs failback
+cfs failback --independent /projects
 cfs failover site-b
 cfs install-system-files
 cfs key combine ann.share bob.share eve.share --out /var/lib/cfs/meta/master.key
@@ -81,7 +83,9 @@ cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 :443 --https --domain s3.example
 cfs serve meta --dir /var/lib/cfs/meta
 cfs serve storage --dir /var/lib/cfs/storage
+cfs site apply /shop/orders.db
 cfs site conflicts
+cfs site discard /home/ann/notes.txt
 cfs site forget site-b
 cfs site invite site-b
 cfs site list

@@ -38,6 +38,7 @@ WIDTH = 140
 OVER = ("done", "failed", "cancelled")
 
 Show = Callable[[Job], None]
+Summary = Callable[[Job], str]
 
 Directory = location.Administrator
 ADMIN = location.ADMIN
@@ -199,11 +200,14 @@ def _say_started(directory: Path, number: int, *, as_json: bool) -> None:
     report("started", said, as_json=as_json, id=number)
 
 
-def follow(directory: Path, number: int, *, as_json: bool) -> Job:
-    """Show a job until it is over or paused; give it. Raises Refused when it did not succeed."""
+def follow(directory: Path, number: int, *, as_json: bool, summary: Summary | None = None) -> Job:
+    """Show a job until it is over or paused; give it. Raises Refused when it did not succeed.
+
+    `summary` describes the result for people, in the place of the usual single line.
+    """
     return _show(
         lambda show: run_once(_follow, directory, number, show),
-        f"{number} --dir {typed(directory)}", as_json=as_json,
+        f"{number} --dir {typed(directory)}", as_json=as_json, summary=summary,
     )  # fmt: skip
 
 
@@ -221,7 +225,9 @@ def follow_on(mount: AskedMount, number: int, *, as_json: bool) -> Job:
     return _show(watch, f"{number} --on {typed(mount.directory)}", as_json=as_json)
 
 
-def _show(watch: Callable[[Show], Job], which: str, *, as_json: bool) -> Job:
+def _show(
+    watch: Callable[[Show], Job], which: str, *, as_json: bool, summary: Summary | None = None
+) -> Job:
     """Show what `watch` tells of a job until it returns; `which`: how commands name it.
 
     Raises Refused when the job did not succeed.
@@ -245,7 +251,7 @@ def _show(watch: Callable[[Show], Job], which: str, *, as_json: bool) -> Job:
         then = f"; mend it, then cfs admin job resume {which}" if job.state == "failed" else ""
         raise Refused(f"job {job.id} ({job.kind}) {job.state}{what}{then}")
     if not as_json:
-        typer.echo(_end_text(job, which))
+        typer.echo(summary(job) if summary and job.state == "done" else _end_text(job, which))
     return job
 
 

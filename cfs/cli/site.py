@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from typing import Annotated, Any
 
 import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, show_started
+from cfs.cli.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, follow, show_started
 from cfs.cli.quantity import parse_rate
 from cfs.cli.report import Events, Json, report
 from cfs.cli.screen import Console, one_line
@@ -131,28 +132,135 @@ def failover(
 
 def failback(
     directory: Directory = ADMIN,
+    dry_run: Annotated[  # noqa: FBT002 - an option
+        bool, typer.Option("--dry-run", help="Show the plan and change nothing.")
+    ] = False,
+    no_merge: Annotated[  # noqa: FBT002 - an option
+        bool, typer.Option("--no-merge", help="Set every change of the old primary aside.")
+    ] = False,
+    independent: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--independent",
+            help="A directory, such as /projects, whose subdirectories are unrelated. Repeatable.",
+        ),
+    ] = None,
     max_rate: MaxRate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Bring the site back that was lost: what it had is merged, then it writes again.
+    """Merge the changes of the old primary, and make it the primary again.
 
-    Run it at either site, once both are up. What both changed is kept twice and listed by cfs site
-    conflicts. Interrupted, it goes on when it is run again.
+    Run it at either site, once both are up. Nothing that was written at the promoted site changes.
+    Changes that could mix with it are set aside and listed by cfs site conflicts. Both trees are
+    kept as snapshots. If it is interrupted, run it again.
     """
-    rate = parse_rate(max_rate) if max_rate else None
-    number = ask_admin(directory, admin.SiteFailback(rate=rate)).id
-    show_started(directory, number, as_json=as_json, detach=detach)
+    if no_merge and independent:
+        raise typer.BadParameter("--independent has no effect with --no-merge: give only one")
+    request = admin.SiteFailback(
+        rate=parse_rate(max_rate) if max_rate else None, dry_run=dry_run, no_merge=no_merge,
+        independent=_as_listed(independent or []),
+    )  # fmt: skip
+    number = ask_admin(directory, request).id
+    if detach:
+        show_started(directory, number, as_json=as_json, detach=True)
+    else:
+        follow(directory, number, as_json=as_json, summary=_plan if dry_run else _outcome)
+
+
+def _plan(job: admin.Job) -> str:
+    plan = job.result
+    lines = [f"{'carry over':<11} {text}" for text in plan["settings"]]
+    for row in plan["changes"]:
+        why = f" ({row['reason']})" if row["reason"] else ""
+        lines.append(f"{row['action']:<11} {row['change']:<11} {row['path']}{why}")
+    if more := plan["merge_count"] + plan["conflict_count"] - len(plan["changes"]):
+        lines.append(f"... and {more} more")
+    lines.append(
+        f"Dry run: of the changes at {plan['site']}, {plan['merge_count']} would be merged and "
+        f"{plan['conflict_count']} set aside."
+    )
+    return "\n".join(map(one_line, lines))
+
+
+def _outcome(job: admin.Job) -> str:
+    result = job.result
+    lines = [f"job {job.id} ({job.kind}) done: {result['site']} is the primary again"]
+    if kept := result.get("snapshots"):
+        lines.append(f"Snapshots kept until you delete them: {', '.join(kept)}")
+    if count := result["conflict_count"]:
+        lines.append(f"Changes set aside: {count}. List them with cfs site conflicts.")
+    return "\n".join(map(one_line, lines))
 
 
 @app.command()
 def conflicts(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """List the files that both sites changed, until the version beside is moved or removed."""
-    found = ask_admin(directory, admin.SiteConflicts()).conflicts
+    """List the changes of the old primary that a failback set aside.
+
+    An entry stays until it is applied or discarded, or until its file is moved or removed.
+    """
+    found: list[dict[str, str]] = []
+    page = admin.Conflicts(conflicts=())
+    while True:
+        page = ask_admin(directory, admin.SiteConflicts(cursor=page.cursor))
+        plain = admin.ConflictDetail(change="modified", reason="both sites changed it")
+        details = page.details or (plain,) * len(page.conflicts)
+        found += [
+            {"path": path, "beside": beside, **admin.plain(detail)}
+            for (path, beside), detail in zip(page.conflicts, details, strict=True)
+        ]
+        if not page.cursor:
+            break
     if as_json:
-        typer.echo(json.dumps([{"path": path, "beside": other} for path, other in found], indent=2))
+        typer.echo(json.dumps(found, indent=2))
         return
-    for path, other in found:
-        typer.echo(f"{one_line(path)}   the other version: {one_line(other)}")
-    if not found:
-        typer.echo("no file that both sites changed has two versions")
+    for one in found:
+        line = f"{one['path']}   the other version: {one['beside']}   ({one['change']}; "
+        typer.echo(one_line(f"{line}{one['reason']})"))
+    if found:
+        typer.echo("Resolve them with cfs site apply PATH or cfs site discard PATH.", err=True)
+    else:
+        typer.echo("No conflicts: no file or setting is set aside.")
+
+
+Listed = Annotated[
+    list[str],
+    typer.Argument(help="Paths as cfs site conflicts prints them, or directories above them."),
+]
+
+
+@app.command()
+def apply(
+    paths: Listed,
+    directory: Directory = ADMIN,
+    whole: Annotated[  # noqa: FBT002 - an option
+        bool,
+        typer.Option("--whole", help="Make each directory exactly what the old primary had."),
+    ] = False,
+    as_json: Events = False,  # noqa: FBT002
+) -> None:
+    """Replace live files with the versions that a failback set aside.
+
+    Stop the programs that use them first. The live tree is kept as a snapshot. A repository or a
+    database that CFS recognises is always replaced whole; give --whole for any other application.
+    """
+    request = admin.SiteResolve(paths=_as_listed(paths), apply=True, whole=whole)
+    follow(directory, ask_admin(directory, request, timeout_s=TAKE_S).id, as_json=as_json)
+
+
+@app.command()
+def discard(
+    paths: Listed,
+    directory: Directory = ADMIN,
+    as_json: Events = False,  # noqa: FBT002
+) -> None:
+    """Remove changes that a failback set aside. The snapshot of the old primary still has them."""
+    request = admin.SiteResolve(paths=_as_listed(paths), apply=False)
+    follow(directory, ask_admin(directory, request, timeout_s=TAKE_S).id, as_json=as_json)
+
+
+def _as_listed(paths: list[str]) -> tuple[str, ...]:
+    """Spell paths as listings do, with escapes for the bytes that are not UTF-8."""
+    if "" in paths:
+        raise typer.BadParameter("a path is empty: give / to name everything")
+    return tuple(os.fsencode(path).decode(errors="backslashreplace") for path in paths)

@@ -5,12 +5,14 @@ link between them (`cfs.cli.site_link.linked`) run as in production. Not simulat
 its identity at the other one, which lies below the transport port as TLS does.
 
 Writers put numbered files into directories of several shards, one step after another, so what is
-there at one moment is the first N of each writer: anything else is a mixture. Checked are
+there at one moment is the first N of each writer: anything else is a mixture. These directories
+share a stem, so failback takes them for one application. Checked are
 
 * every look at the site that follows: one moment, whole, and not older than it says;
 * a takeover with both sites up loses nothing, however often it is interrupted;
 * one without the other site loses no more than was said; when that one comes back and `failback`
-  has merged it, what either had is there;
+  has run, the promoted site's files are all there and none is replaced, each writer's directory of
+  its own is merged, and the old primary's other files are in its snapshot and listed as set aside;
 * at last both sites show the same, and each is whole by itself.
 """
 
@@ -39,6 +41,7 @@ from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.meta.state.state import GroupState
 from cfs.fs.root.member.directory import Membership
 from cfs.fs.site.follower import Follower
+from cfs.fs.site.set_aside import Entry, SetAside
 from tests.sim import checks, stored
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.homes import SimHome
@@ -126,6 +129,8 @@ class Writer:
         """The last version that was acknowledged."""
         self.replaced: set[bytes] = set()
         """What it had in hand when it replaced the file: gone by its own will."""
+        self.set_aside = False
+        """A failback may leave its last steps out of the live tree; see `SitesRun._merged`."""
 
     def data(self, number: int) -> bytes:
         """Give what a file has."""
@@ -149,7 +154,7 @@ class Writer:
             await trio.sleep(0.4 * self._run.chance.random())
 
     async def _step(self, files: Any, number: int) -> None:
-        source, target = f"/from{number % WAYS}", f"/to{(number + 1) % WAYS}"
+        source, target = f"/way.from{number % WAYS}", f"/way.to{(number + 1) % WAYS}"
         name = f"{self.name}.{number}"
         if not await _there(files, f"{target}/{name}"):
             if not await _there(files, f"{source}/{name}.whole"):
@@ -158,6 +163,8 @@ class Writer:
                 await files.rename(parent, name.encode(), parent, f"{name}.whole".encode())
             old, new = (await files.walk(source)).ino, (await files.walk(target)).ino
             await files.rename(old, f"{name}.whole".encode(), new, name.encode())
+        await files.make_directories(f"/own-{self.name}")
+        await files.write_file(f"/own-{self.name}/{number}", b"%d" % number, sync=True)
         if number % 3 == 0:  # what it had before is garbage, perhaps before it went over
             await files.write_file(f"/churn.{self.name}", self.data(5 * number), sync=True)
         await files.sync()
@@ -281,8 +288,8 @@ class SitesRun:
     async def _prepare(self, cluster: Cluster) -> None:
         async def work(files: Any, _life: Any) -> None:
             for number in range(WAYS):
-                await files.make_directories(f"/from{number}")
-                await files.make_directories(f"/to{number}")
+                await files.make_directories(f"/way.from{number}")
+                await files.make_directories(f"/way.to{number}")
             await files.close()
 
         await cluster.client(cluster.new_client(f"{cluster.name}first"), work)
@@ -339,12 +346,12 @@ class SitesRun:
             machine.failures.clear()
             await trio.sleep(0.3)
 
-    async def _seen(self, files: Any) -> dict[str, set[int]]:
+    async def _seen(self, files: Any, top: str = "") -> dict[str, set[int]]:
         """Give the numbers of each writer's files that have arrived, and see that all are whole."""
         seen: dict[str, set[int]] = defaultdict(set)
         whole: set[str] = set()
         for way in range(WAYS):
-            for entry in await files.list_directory(f"/to{way}"):
+            for entry in await files.list_directory(f"{top}/way.to{way}"):
                 name = entry.name.decode()
                 writer, number = name.split(".")[:2]
                 if name in whole:
@@ -352,9 +359,9 @@ class SitesRun:
                 whole.add(name)
                 seen[writer].add(int(number))
                 if self.chance.random() < 0.2:
-                    await self._read(files, f"/to{way}/{name}", writer, int(number))
+                    await self._read(files, f"{top}/way.to{way}/{name}", writer, int(number))
         for way in range(WAYS):
-            for entry in await files.list_directory(f"/from{way}"):
+            for entry in await files.list_directory(f"{top}/way.from{way}"):
                 name = entry.name.decode().removesuffix(".whole")
                 if name in whole:
                     self.wrong(f"{name} is at both ends of its way")
@@ -378,7 +385,7 @@ class SitesRun:
             if numbers != set(range(1, len(numbers) + 1)):
                 self.wrong(f"{where}: a mixture: of {writer.name} there is {sorted(numbers)}")
             owed = sum(at < until for at in writer.done)
-            if len(numbers) < owed:
+            if len(numbers) < owed and not writer.set_aside:
                 self.wrong(f"{where}: {writer.name} has {len(numbers)} files, {owed} are owed")
 
     # --- what fails
@@ -470,11 +477,40 @@ class SitesRun:
             failing.start_soon(self._write, self.writers[-1])
             await trio.sleep(4 * self.chance.random())
 
-    async def _both(self, files: Any) -> None:
+    async def _merged(self, files: Any, seen: dict[str, set[int]], until: float) -> None:
+        """Hold the result of a failback against what each writer was told is durable."""
+        listed = [one for aside in await SetAside.all(files) for one in await aside.entries()]
+        paths = {one.path.decode(): one.beside for one in listed}
+        self.trace.counts["changes set aside"] += len(listed)
+        names = [entry.name.decode() for entry in await files.list_directory("/.snapshots")]
+        old = [name for name in names if name.endswith(self.sites[A].title)]
+        if len(names) != (3 if old else 0):
+            self.wrong(f"the snapshots after failback are {names}")
+        kept = await self._seen(files, f"/.snapshots/{old[0]}") if old else seen
+        for writer in self.writers:
+            for number in range(1, sum(at < until for at in writer.done) + 1):
+                if not await _there(files, f"/own-{writer.name}/{number}"):
+                    self.wrong(f"/own-{writer.name}/{number} cannot mix, and is not merged")
+                path = f"/way.to{(number + 1) % WAYS}/{writer.name}.{number}"
+                if writer.site == A and number not in kept[writer.name]:
+                    self.wrong(f"{path} is not in the old primary's snapshot")
+                if writer.site == A and number not in seen[writer.name]:
+                    if path not in paths:
+                        self.wrong(f"{path} is neither merged nor listed")
+                    elif await files.read_file(paths[path]) != writer.data(number):
+                        self.wrong(f"{path} is set aside with other bytes")
+            if writer.site == B and writer.shared:
+                live = await files.read_file(f"/{SHARED.decode()}")
+                if not live.startswith(writer.name.encode()):
+                    self.wrong(f"{live!r} has replaced the promoted site's version")
+        await self._both(files, listed)
+
+    async def _both(self, files: Any, listed: list[Entry]) -> None:
         """See that both sites' last versions of the shared file are there."""
         names = [e.name.decode() for e in await files.list_directory("/")]
-        some = [n for n in names if n.startswith(SHARED.decode()) or ".new" in n]
-        found = [await files.read_file(f"/{name}") for name in some]
+        some = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]
+        some += [one.beside for one in listed if one.path == b"/" + SHARED or b".new" in one.path]
+        found = [await files.read_file(path) for path in some]
         found += set().union(*(writer.replaced for writer in self.writers))
         for writer in self.writers:
             versions = [f"{writer.name} {writer.shared + more}".encode() for more in (0, 1)]
@@ -489,10 +525,10 @@ class SitesRun:
 
         async def work(files: Any, _life: Any) -> None:
             seen = await self._seen(files)
+            if merged:
+                await self._merged(files, seen, until)
             looked.append(1)
             self._judge(f"{cluster.title} {when}", seen, until)
-            if merged:
-                await self._both(files)
 
         with trio.move_on_after(PATIENCE_S):
             while not looked:
@@ -522,6 +558,8 @@ class SitesRun:
                     break
                 await trio.sleep(0.2)
         state = "not begun"
+        for writer in self.writers:
+            writer.set_aside = writer.site == A
         with trio.move_on_after(2 * PATIENCE_S):
             while (known := self._standing(self.sites[A])) is None or known.role != SiteRole.WRITES:
                 state = await self._fails_back()
@@ -534,6 +572,8 @@ class SitesRun:
         """Type `cfs failback` at either site, and wait; give the job's state."""
         operator = self.chance.choice(list(self.sites.values())).operator
         try:
+            if self.chance.random() < 0.3:
+                await operator.follow((await operator.command("site_failback", dry_run=True))["id"])
             number = (await operator.command("site_failback"))["id"]
         except CfsError as error:
             return str(error)

@@ -95,7 +95,7 @@ ELSEWHERE = {
     "cfs down", "cfs failback", "cfs failover", "cfs install-system-files", "cfs mount",
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
-    "cfs umount", "cfs up",
+    "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
 }  # fmt: skip
 """Commands whose own tests look at what they answer."""
 

@@ -9,9 +9,14 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
+import sqlite3
+import subprocess
+import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +27,7 @@ from cfs.core.api.admin import TokenCreate
 from cfs.net.certificates import Authority
 from cfs.net.system import SystemEntropy
 from cfs.net.token import issue_token
-from tests.system.cluster import LENIENT, Cluster, answer, cfs, full, until
+from tests.system.cluster import LENIENT, Cluster, answer, cfs, full, let_others_in, until
 
 SMALL = ("--meta", 1, "--groups", 32)
 OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
@@ -79,6 +84,12 @@ def until_same(one: Cluster, other: Cluster) -> None:
                     if ours.get(n) != theirs.get(n)})  # fmt: skip
 
     until(lambda: tree(one) == tree(other), seconds=90, what=differs)
+
+
+def set_aside(cluster: Cluster) -> dict[str, Path]:
+    """Return the file of every change that is set aside, by the path that it is listed under."""
+    told = json.loads(answer("site", "conflicts", "--dir", cluster.state / "admin").stdout)
+    return {one["path"]: cluster.mount / one["beside"].lstrip("/") for one in told}
 
 
 def signal_metas(cluster: Cluster, number: int) -> None:
@@ -368,26 +379,187 @@ def test_both_wrote_while_they_were_cut_off(sites):
         (a.mount / "more").touch()
 
     answer("failback", "--dir", b.state / "admin", timeout=100)
-    assert (a.mount / "both").read_text() == "changed by a, later"
+    assert (a.mount / "both").read_text() == "changed by b"
+    assert (a.mount / "gone").read_text() == "changed by b"
+    assert (a.mount / "sealed").read_bytes() == bytes(range(255)) * 400
+    assert not (a.mount / "left").exists()
+    assert sorted(p.name for p in (a.mount / "right").iterdir()) == ["new", "old"]
+    others = ["/alike", "/left/new", "/linked", "/moved-by-a", "/name"]
+    for cluster in (a, b):
+        cfs("admin", "fsck", "--dir", cluster.state / "admin")
+        told = set_aside(cluster)
+        assert set(told) == {"/both", "/gone", "/right", *others}
+    assert told["/both"].read_text() == "changed by a, later"
+
+    assert "at the primary, site-a" in refused("site", "apply", "/both", "--dir", b.state / "admin")
+    assert "is set aside at" in refused("site", "discard", "/dir", "--dir", a.state / "admin")
+    cfs("site", "apply", *others, "--dir", a.state / "admin")
+    cfs("site", "discard", "/gone", "/right", "--dir", a.state / "admin")
     assert (a.mount / "gone").read_text() == "changed by b"
     assert (a.mount / "alike").read_text() == "behind"
     assert (a.mount / "linked").read_text() == "changed by a"
     assert (a.mount / "linked").samefile(a.mount / "name")
     assert (a.mount / "moved-by-a").read_text() == (a.mount / "moved-by-b").read_text() == "before"
-    assert [p.name for p in (a.mount / "left").iterdir()] == ["new"]
-    assert [p.name for p in (a.mount / "right").iterdir()] == ["new"]
-    for cluster in (a, b):
-        cfs("admin", "fsck", "--dir", cluster.state / "admin")
-        told = json.loads(answer("site", "conflicts", "--dir", cluster.state / "admin").stdout)
-        assert [c["path"] for c in told] == ["/both"]
-    beside = a.mount / told[0]["beside"].strip("/")
-    assert beside.read_text() == "changed by b"
-    beside.unlink()
+    assert sorted(p.name for p in (a.mount / "left").iterdir()) == ["new", "old"]
+    assert list(set_aside(a)) == ["/both"]
+    set_aside(a)["/both"].unlink()
     cfs("key", "rotate", "--dir", a.state / "admin")
     (a.mount / "sealed-anew").write_bytes(bytes(range(254)) * 400)
     cfs("sync", a.mount)
     until_same(a, b)
     assert "no file" in cfs("site", "conflicts", "--dir", a.state / "admin").stdout
+
+
+def diverge(a: Cluster, b: Cluster, work: Callable[[Cluster, str], None]) -> None:
+    """Promote `b`, let each site work while the other one is stopped, and reconnect them."""
+    cfs("sync", a.mount)
+    until_seen(b, time.time_ns() // 1_000_000)
+    signal_metas(a, signal.SIGSTOP)
+    cfs("failover", "site-b", "--dir", b.state / "admin", "--accept-loss")
+    work(b, "b")
+    cfs("sync", b.mount)
+    signal_metas(b, signal.SIGSTOP)
+    signal_metas(a, signal.SIGCONT)
+    work(a, "a")
+    cfs("sync", a.mount)
+    signal_metas(b, signal.SIGCONT)
+    until(lambda: site_status(a)["role"] == "aside", seconds=30, what="a goes on writing")
+
+
+def run(*words: object, **more: Any) -> str:
+    command = list(map(str, words))
+    done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False, **more)
+    assert not done.returncode, done.stderr
+    return done.stdout.strip()
+
+
+def git(tree: Path, *words: str) -> str:
+    return run("git", "-C", tree, "-c", "user.name=test", "-c", "user.email=test@localhost", *words)
+
+
+def commit(tree: Path, who: str) -> None:
+    (tree / who).write_text(who)
+    git(tree, "add", who)
+    git(tree, "commit", "-qm", who)
+
+
+INSERT = """
+import os, sqlite3, sys
+database = sqlite3.connect(sys.argv[1])
+database.execute("pragma journal_mode=wal")
+database.execute("create table if not exists t(who, filler)")
+database.executemany("insert into t values(?, randomblob(500))", [(sys.argv[2],)] * 50)
+database.commit()
+database.close() if sys.argv[2] == "b" else os._exit(0)
+"""
+"""Only the promoted site checkpoints: the other site's commits stay in the write-ahead log."""
+
+
+def rows(path: Path) -> dict[str, int]:
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+        return dict(database.execute("select who, count(*) from t group by who"))
+
+
+def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
+    a, b = sites
+    at_a = ("--dir", a.state / "admin")
+    revoked = json.loads(answer("s3", "key", "create", "--user", "root", *at_a).stdout)["access"]
+    added = []
+    for name in ("repo", "home/ann", "home/bob"):
+        (a.mount / name).mkdir(parents=True)
+    cfs("quota", "set", a.mount / "home/ann", "--bytes", "1G")
+    git(a.mount / "repo", "init", "-q", "--template=")
+    commit(a.mount / "repo", "common")
+    run(sys.executable, "-c", INSERT, a.mount / "app.db", "common")
+
+    def work(site: Cluster, who: str) -> None:
+        run(sys.executable, "-c", INSERT, site.mount / "app.db", who)
+        commit(site.mount / "repo", who)
+        (site.mount / "home" / {"a": "ann", "b": "bob"}[who] / "notes").write_text(who)
+        if site is a:
+            git(a.mount / "repo", "gc", "-q")
+            cfs("s3", "key", "remove", revoked, *at_a)
+            added.append(json.loads(answer("s3", "key", "create", "--user", "root", *at_a).stdout))
+            cfs("snapshot", "create", "late", *at_a)
+
+    diverge(a, b, work)
+    snapshots = set((b.mount / ".snapshots").iterdir())
+    plan = cfs("failback", "--dry-run", *at_a).stdout
+    assert re.search(r"merge +added +/home/ann/notes", plan)
+    assert re.search(r"set aside +modified +/app\.db-wal", plan)
+    assert f"{revoked} stays revoked" in plan
+    assert set((b.mount / ".snapshots").iterdir()) == snapshots
+    assert not (b.mount / "home/ann/notes").exists()
+
+    told = answer("failback", *at_a, timeout=200).stdout.splitlines()[-1]
+    assert rows(a.mount / "app.db") == {"common": 50, "b": 50}
+    git(a.mount / "repo", "fsck", "--strict")
+    assert git(a.mount / "repo", "log", "--format=%s").split() == ["b", "common"]
+    assert not git(a.mount / "repo", "status", "--porcelain")
+    assert [(a.mount / "home" / n / "notes").read_text() for n in ("ann", "bob")] == ["a", "b"]
+    keys = cfs("s3", "key", "list", *at_a).stdout
+    assert revoked not in keys
+    assert added[0]["access"] in keys
+    listed = set_aside(a)
+    assert {"/app.db-wal", "/repo/a", "snapshot:late"} <= set(listed)
+    assert all(path.is_file() for path in listed.values())
+    for name, who in zip(json.loads(told)["result"]["snapshots"][1:], "ab", strict=True):
+        assert git(a.mount / ".snapshots" / name / "repo", "log", "-1", "--format=%s") == who
+
+    assert "can only be replaced whole" in refused("site", "apply", "/repo/a", *at_a)
+    cfs("site", "apply", "/repo", "/app.db-wal", *at_a)
+    assert rows(a.mount / "app.db") == {"common": 50, "a": 50}
+    git(a.mount / "repo", "fsck", "--strict")
+    assert git(a.mount / "repo", "log", "--format=%s").split() == ["a", "common"]
+    assert not git(a.mount / "repo", "status", "--porcelain")
+    cfs("site", "discard", "/", *at_a)
+    assert not set_aside(a)
+
+
+@pytest.mark.acceptance
+def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_path):
+    a, b = sites
+    found = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    if not found:
+        pytest.skip("PostgreSQL is not installed")
+    let_others_in(a.mount, b.mount, tmp_path)
+    (a.mount / "pg").mkdir()
+    for path in (a.mount / "pg", tmp_path):
+        shutil.chown(path, "postgres", "postgres")
+
+    def postgres(program: str, *words: object) -> str:
+        return run(found[-1] / program, *words, user="postgres", cwd="/")
+
+    def query(site: Cluster, text: str, stop: str = "fast") -> str:
+        control = ("pg_ctl", "-D", site.mount / "pg", "-w", "-t", 500)
+        postgres(*control, "-l", tmp_path / "log", "-o", f"-k {tmp_path} -h ''", "start")
+        try:
+            return postgres("psql", "-h", tmp_path, "-At", "-c", text, "postgres")
+        finally:
+            postgres(*control, "-m", stop, "stop")
+
+    def work(site: Cluster, who: str) -> None:
+        text = (
+            f"create table {who}(x int); insert into t select '{who}' from generate_series(1, 99)"
+        )
+        query(site, text, "immediate" if site is a else "fast")
+
+    postgres("initdb", "-D", a.mount / "pg", "--data-checksums", "--wal-segsize=1", "--no-sync")
+    query(a, "create table t(who text)")
+    diverge(a, b, work)
+    cfs("failback", "--detach", "--dir", b.state / "admin")
+    until(lambda: any(b.mount.glob(".cfs-failback/*/tree/pg/base/*")), seconds=300, what="no copy")
+    b.kill_all()
+    up = ("up", "--state", b.state, "--mount", b.mount, "--no-trial", *OTHER, *SMALL)
+    until(lambda: not cfs(*up, check=False, timeout=300).returncode, seconds=300, what="b is down")
+    answer("failback", "--dir", b.state / "admin", timeout=900)
+    counts = "select who, count(*) from t group by who"
+    postgres("pg_checksums", "-D", a.mount / "pg", "--check")
+    assert query(a, counts) == "b|99"
+    cfs("site", "apply", "/pg", "--dir", a.state / "admin", timeout=900)
+    assert query(a, counts) == "a|99"
+    postgres("pg_checksums", "-D", a.mount / "pg", "--check")
 
 
 def test_a_site_is_forgotten_and_writes_alone(sites):

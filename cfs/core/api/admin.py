@@ -890,6 +890,12 @@ class SiteFailback(Request[JobId], frozen=True, kw_only=True):
 
     rate: int | None = None
     """Bytes a second, 0 without bound."""
+    dry_run: bool = False
+    """Change nothing: the result of the job is the plan."""
+    no_merge: bool = False
+    """Set every change of the old primary aside."""
+    independent: tuple[str, ...] = ()
+    """Directories whose subdirectories are merged independently of each other."""
 
 
 class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
@@ -906,14 +912,38 @@ class SiteForget(Request[Forgotten], frozen=True, kw_only=True):
     accept_loss: bool = False
 
 
+class ConflictDetail(msgspec.Struct, frozen=True, kw_only=True):
+    """What the old primary did to a path, and why that was set aside."""
+
+    change: str
+    reason: str
+    application: str = ""
+    """The known application directory that contains the path, if there is one."""
+
+
 class Conflicts(msgspec.Struct, frozen=True, kw_only=True):
-    """Paths of files that both sites had changed, each with the path of the other version."""
+    """Paths with changes that were set aside, each with the file that has the other version."""
 
     conflicts: tuple[tuple[str, str], ...]
+    details: tuple[ConflictDetail, ...] = ()
+    """One for each conflict; older leaders send none."""
+    cursor: str = ""
+    """Asks for the next page; empty after the last one."""
 
 
 class SiteConflicts(Request[Conflicts], frozen=True, kw_only=True):
-    """List those that nobody has dealt with."""
+    """List one page of the changes that are set aside."""
+
+    cursor: str = ""
+
+
+class SiteResolve(Request[JobId], frozen=True, kw_only=True):
+    """Apply or discard the changes that are set aside at or below some paths, as a job."""
+
+    paths: tuple[str, ...]
+    apply: bool
+    whole: bool = False
+    """Make each path exactly what the old primary had, including files that it did not change."""
 
 
 # --- collection
@@ -1008,6 +1038,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("site_failback", SiteFailback, JobId),
     _row("site_forget", SiteForget, Forgotten),
     _row("site_conflicts", SiteConflicts, Conflicts),
+    _row("site_resolve", SiteResolve, JobId),
     _row("round_list", RoundList, Rounds),
     _row("collect", Collect, Done),
 )

@@ -206,6 +206,7 @@ METHODS: tuple[Method, ...] = (
     _row(95, "site.follow", site.FollowAgain, _E, _SITE, idempotent=True),
     _row(96, "site.take", site.TakeBack, _E, _SITE, idempotent=True),
     _row(97, "site.give", site.GiveBack, site.GivenBack, _SITE, idempotent=True),
+    _row(99, "site.settings", site.GetSettings, site.SiteSettings, _SITE, idempotent=True),
     _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE, idempotent=True),
     # server to client, on the client's own connection
     _row(80, "client.recall", meta.Recall, _E, _metas, idempotent=True),

@@ -5,6 +5,8 @@ What a shard held at a moment is read with `site.export`; see `insight.ExportSta
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 
@@ -48,6 +50,8 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     moment_ms: int = 0
     can_call: bool = False
     """It has an identity at the other site."""
+    safe_failback: bool = False
+    """It obeys the options of `GiveBack` and answers `GetSettings`; older releases do neither."""
 
 
 class Yield(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -78,6 +82,12 @@ class GiveBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     job: int = 0
     """Only tell how far this job is; 0: begin."""
+    dry_run: bool = False
+    no_merge: bool = False
+    independent: tuple[str, ...] = ()
+    """These three are the options of `admin.SiteFailback`."""
+    rate: int = 0
+    """Bytes a second; 0: unlimited."""
 
 
 class GivenBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -87,6 +97,18 @@ class GivenBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     state: str
     message: str = ""
     error: str = ""
+    plan: dict[str, Any] = {}
+    """The result of a dry run that is done."""
+
+
+class GetSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask for the other site's snapshots, schedules, trash and quotas, whatever its role."""
+
+
+class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The records of the root group that are replicated; see `core.root.sites.SHARED`."""
+
+    records: tuple[tuple[bytes, bytes], ...]
 
 
 class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -11,6 +11,10 @@ import enum
 
 import msgspec
 
+OF_FAILBACK = "failback-"
+"""Begins the names of the snapshots that a failback takes. One of them has the path `/` and, as its
+scope, a copy of the other site's root directory: `/.snapshots/NAME` shows that copy."""
+
 
 class Stage(enum.IntEnum):
     """What a shard is asked to do."""

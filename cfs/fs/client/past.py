@@ -18,7 +18,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent, Lookup
-from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, Snapshot
+from cfs.core.api.snapshots import OF_FAILBACK, GetSnapshots, GetSnapshotsReply, Snapshot
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
 from cfs.fs.client.inodes.inode import Inode
@@ -221,7 +221,10 @@ class Past:
 
     async def _seen_through(self, door: int, snapshot: Snapshot) -> Attr | None:
         """Give the directory of a `.snapshots` as a snapshot shows it, if it does."""
-        number = seen_in(snapshot.epoch % SLOTS, of_present(door, self._site()))
+        ino = of_present(door, self._site())
+        if ino == ROOT_INO and snapshot.path == "/" and snapshot.name.startswith(OF_FAILBACK):
+            ino = snapshot.scope
+        number = seen_in(snapshot.epoch % SLOTS, ino)
         try:
             attr = await self.attr(number)
             if not await self._within(number, snapshot.scope):

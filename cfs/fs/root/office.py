@@ -142,7 +142,7 @@ class RootOffice:
         self._trees = self._taking(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
         resolve = Paths(view=view, shards=shards).resolve
-        self._neighbour = self._beside(links, shards, all_shards, data, connect, resolve)
+        self._neighbour = self._beside(links, shards, all_shards, data, resolve)
         self.status = self._status(node_id, view, shards, outgrown)
         self._upgrade = Upgrade(self.replica, self.status.nodes)
         self._led = LedRoot(
@@ -188,14 +188,14 @@ class RootOffice:
 
     def _beside(
         self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,
-        connect: Connect | None, resolve: Callable[[str], Awaitable[int]],
+        resolve: Callable[[str], Awaitable[int]],
     ) -> Neighbour | None:  # fmt: skip
-        if links is None or data is None or connect is None:
+        if links is None or data is None or self._trees is None:
             return None
         return Neighbour(
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
-            vault=self.vault, data=data, links=links, worker=self.workers["site"], client=connect,
-            room=self._room, jobs=self.jobs, resolve=resolve,
+            vault=self.vault, data=data, links=links, worker=self.workers["site"],
+            client=self._trees.client, room=self._room, jobs=self.jobs, resolve=resolve,
         )  # fmt: skip
 
     def _room(self) -> int | None:

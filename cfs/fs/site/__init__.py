@@ -1,4 +1,5 @@
 """A second site: a cluster of its own that follows this one, or is followed by it.
 
 Look first at `follower` (how a moment travels), then `source` (who gives it) and `takeover`.
+Failback begins in `failback`; `merging` lists its steps and their modules.
 """

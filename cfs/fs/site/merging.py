@@ -1,406 +1,298 @@
-"""Merges what a site took after the last common moment into the one that took over meanwhile.
+"""Brings the changes of the old primary to the promoted site, without altering what that committed.
 
-Three trees are compared: `then`, the last moment that both had, which a snapshot here shows;
-`there`, the site that was left; `here`, where it goes. What changed on one side is taken. Of a file
-whose bytes changed on both the later version keeps the name, the other lies beside it, with the
-site and the time in its name, and is told to `note`. Of rights that changed on both the later ones
-stay. What was removed there goes here, unless it was changed here.
+1. The promoted site's tree is kept as a snapshot.
+2. Both trees are compared with the last common snapshot, and divided into units (`merge_plan`).
+3. The old primary's tree is copied to the promoted site and kept as a snapshot (`set_aside`). Only
+   files that it changed cross the link.
+4. Each unit that the promoted site left alone is installed in the live tree (`install`).
+5. All other changes are listed in an index, and stay where step 3 put them.
 
-People work here meanwhile. So a file is brought whole under the name of its own beside the one it
-is for, then the two change places in one step, and what came out decides: the version of `then` is
-not needed any more, anything newer stays and is told.
-
-Done twice, the second time finds nothing to do. Interrupted anywhere, it is begun again with the
-same `mark`: what the first time left beside is told again, or made again (`_left`). New names are
-made before old ones go: a file that was renamed there keeps its inode here.
+The merge can be interrupted anywhere and run again with the same `mark`. The snapshots make the
+plan the same each time, and every step recognises its finished work.
 """
 
 from __future__ import annotations
 
 import errno
-import os
 import stat
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
-from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
-from cfs.fs.client.annexes import NOTES, rebound
+from cfs.core.errors import FsError, Refused
 from cfs.fs.client.files import Files
-from cfs.fs.client.listing import Listed
-from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
-from cfs.fs.client.numbers import identity, seen_in
-from cfs.fs.client.whole_entries import untouched
+from cfs.fs.client.numbers import identity, of_present, seen_in
+from cfs.fs.client.whole_entries import WholeEntries
+from cfs.fs.site import copying
+from cfs.fs.site.applications import database_files
+from cfs.fs.site.differences import (
+    ANNEX_PART,
+    Change,
+    Pace,
+    Tree,
+    differs,
+    is_directory,
+    is_within,
+    lineage,
+    name_of,
+    parent_of,
+    same_data,
+    spelled,
+)
+from cfs.fs.site.install import REFUSALS, Installer, Watched
+from cfs.fs.site.merge_plan import Options, Plan, Unit, make_plan
+from cfs.fs.site.set_aside import (
+    SETTING,
+    Entry,
+    KeptTree,
+    SetAside,
+    SnapshotNames,
+    link_to_common,
+)
+from cfs.net.tasks import run_all
 
-PIECE_BYTES = 4 << 20
-NAME_BYTES_MAX = 255
-PART = b".part"
-"""Ends the name of what is still being brought."""
-TRIES = 8
-"""Somebody else may make or remove the same name at the same moment so often."""
-
-Entries = dict[bytes, Attr]
+COPIED_ENTRIES_MAX = 5000
+"""A tree up to this size is copied whole. A copy of a larger one would cost an inode and quota for
+every unchanged file, so its unchanged parts are links into the last common snapshot."""
+AT_ONCE = 8
 
 
-class Conflict(NamedTuple):
-    """A file that both sides changed: where it is, and where the other version lies."""
+class Keeper(NamedTuple):
+    """Access to the promoted site's snapshots."""
 
-    path: bytes
-    beside: bytes
-
-
-class _Removed(NamedTuple):
-    """A name that is gone there: its directory here, and what it was."""
-
-    parent: int
-    name: bytes
-    was: int
+    names: SnapshotNames
+    find: Callable[[str], int]
+    """Returns the slot of a snapshot, or 0 if there is none of that name."""
+    take: Callable[[str, int], Awaitable[int]]
+    """Takes a snapshot that shows a directory as the root directory, and returns its slot."""
 
 
 class Merging:
     """One merge."""
 
     def __init__(
-        self, *, there: Files, here: Files, slot: int, mark: str,
-        note: Callable[[Conflict], None], pace: Callable[[int], Awaitable[None]],
-        took: Callable[[int], None],
+        self, *, there: Files, here: Files, slot: int, mark: str, note: Callable[[str], None],
+        pace: Pace, took: Callable[[int], None],
     ) -> None:  # fmt: skip
-        """`slot`: of the snapshot; `mark`: goes into the names of what lies beside.
+        """`there` is the old primary, `here` the promoted site, `slot` their common snapshot.
 
-        `took` hears of every file and directory that came over.
+        `note` is told what the merge is doing, and `took` how many entries it has copied.
         """
-        self._there = there
-        self._here = here
-        there.annexes.privileged = here.annexes.privileged = True
+        self._there, self._here = there, here
+        self._old_primary, self._live = Tree(there), Tree(here)
+        self._common = Tree.of_snapshot(here, slot)
+        self._entries = WholeEntries(here, None)
         self._slot = slot
-        self._mark = f".{mark}".encode()
+        self._aside = SetAside(here, mark)
         self._note = note
         self._pace = pace
         self._took = took
-        self._brought: dict[tuple[int, int], int] = {}
-        """Of files with several names: their inodes here by what they are there."""
-        self._removed: list[_Removed] = []
-        self._told: set[Conflict] = set()
+        self._linked: dict[tuple[int, int], int] = {}
+        """The copies of files with several names, by their inode at the old primary."""
 
-    async def run(self) -> None:
-        """Merge everything."""
-        root = await self._there.getattr(ROOT_INO)
-        then = await self._here.getattr(seen_in(self._slot, ROOT_INO))
-        await self._attributes(root, then, ROOT_INO)
-        await self._directory(root, then, ROOT_INO, b"")
-        for gone in self._removed:
-            await self._remove(gone)
+    async def plan(self, options: Options, promoted: Tree | None = None) -> Plan:
+        """Decide what to merge, without changing anything. By default the live tree is compared."""
+        self._note("comparing the trees of both sites")
+        return await make_plan(
+            common=self._common, old_primary=self._old_primary, promoted=promoted or self._live,
+            options=options, pace=self._pace,
+        )  # fmt: skip
+
+    async def run(self, options: Options, keeper: Keeper, settings: Sequence[Entry] = ()) -> None:
+        """Merge, and list the rest together with `settings`. Everything is durable on return."""
+        aside, names = self._aside, keeper.names
+        if not await aside.is_listed():
+            slot = keeper.find(names.promoted) or await keeper.take(names.promoted, self._live.root)
+            promoted = Tree.of_snapshot(self._here, slot)
+            plan = await self.plan(options, promoted)
+            kept = await self._keep(plan, keeper)
+            entries = await self._install(plan, promoted, kept)
+            await aside.write_index([*entries, *settings])
+        await aside.tidy(names.common)
         await self._here.sync()
 
-    # --- directories
+    # --- keeping the old primary's tree
 
-    async def _directory(self, wanted: Attr, then: Attr | None, ino: int, path: bytes) -> None:
-        """Merge a directory there into the one that is `ino` here."""
-        there = await _entries(self._there, wanted.ino)
-        was = {} if then is None else await _entries(self._here, then.ino)
-        await self._left(ino, there, was, path)
-        for name, attr in there.items():
-            merge = self._subdirectory if stat.S_ISDIR(attr.mode) else self._file
-            await merge(attr, was.get(name), ino, name, path + b"/" + name)
-        self._removed += [
-            _Removed(ino, name, attr.ino) for name, attr in was.items() if name not in there
-        ]
+    async def _keep(self, plan: Plan, keeper: Keeper) -> KeptTree:
+        names, top = keeper.names, await self._aside.directory(b"tree")
+        slot = keeper.find(names.old_primary)
+        if not slot:
+            self._note("copying the changes of the old primary")
+            await self._copy_tree(plan, top, names.common)
+            await self._here.sync()
+            slot = await keeper.take(names.old_primary, top)
+        return KeptTree(self._here, seen_in(slot, top), self._common, names.common)
 
-    async def _left(self, ino: int, there: Entries, was: Entries, path: bytes) -> None:
-        """Look at what an interrupted merge left beside: tell of it, or have it made again."""
-        async for page in self._here.pages(ino):
-            for entry in page:
-                original, mark, _ = entry.name.partition(self._mark)
-                if not mark:
-                    continue
-                attr = await _attr(self._here, entry)
-                copied = (self._there, there.get(original)), (self._here, was.get(original))
-                unfinished = entry.name.endswith(PART)
-                for files, one in copied:
-                    if one is not None and not unfinished:
-                        unfinished = await self._is_equal(files, one, attr)
-                if unfinished and not stat.S_ISDIR(attr.mode):
-                    await self._here.unlink(ino, entry.name)
-                else:
-                    self._tell(path + b"/" + original, entry.name)
+    async def _copy_tree(self, plan: Plan, top: int, common_name: str) -> None:
+        changed = {path for change in plan.old_primary for path in lineage(change.path)}
+        companions = {path for change in plan.old_primary for path in database_files(change.path)}
+        whole = _copied_whole(plan)
 
-    async def _subdirectory(
-        self, wanted: Attr, then: Attr | None, parent: int, name: bytes, path: bytes
-    ) -> None:
-        was = then if then is not None and stat.S_ISDIR(then.mode) else None
-        now = await self._look(parent, name)
-        if now is not None and stat.S_ISDIR(now.mode):
-            await self._attributes(wanted, was, now.ino)
-            await self._directory(wanted, was, now.ino, path)
-            return
-        if was is not None and not await self._differs(wanted, was):
-            return  # removed here, and nothing was done in it there
-        if now is not None and then is not None and _same(now, then):
-            await self._here.unlink(parent, name)  # the directory took the place of this file
-        made, path = await self._made(parent, name, path)
-        await self._attributes(wanted, None, made.ino)
-        await self._directory(wanted, was, made.ino, path)
-        await self._here.setattr(made.ino, mtime_ns=wanted.mtime_ns)
-        self._took(1)
-
-    async def _made(self, parent: int, name: bytes, path: bytes) -> tuple[Attr, bytes]:
-        """Make a directory, beside what else has its name; give its path, too."""
-        try:
-            return await self._here.mkdir(parent, name, 0o700), path
-        except FsError as error:
-            if error.errno != errno.EEXIST:
-                raise
-        there = await self._look(parent, name)
-        if there is not None and stat.S_ISDIR(there.mode):  # somebody made it this very moment
-            return there, path
-        beside = await self._beside(parent, name, stat.S_IFDIR)
-        self._tell(path, beside)
-        return await self._made(parent, beside, path[: path.rindex(b"/") + 1] + beside)
-
-    async def _differs(self, wanted: Attr, then: Attr) -> bool:
-        """Tell whether anything below a directory was changed there."""
-        there = await _entries(self._there, wanted.ino)
-        was = await _entries(self._here, then.ino)
-        for name, attr in there.items():
-            old = was.get(name)
-            if old is None or identity(old.ino) != identity(attr.ino):
-                return True
-            if stat.S_ISDIR(attr.mode):
-                if await self._differs(attr, old):
-                    return True
-            elif not _same(attr, old):
-                return True
-        return False
-
-    # --- files
-
-    async def _file(
-        self, wanted: Attr, then: Attr | None, parent: int, name: bytes, path: bytes
-    ) -> None:
-        if then is not None and untouched(wanted, then):
-            return
-        kept = then is not None and _same(wanted, then)  # not its bytes changed there
-        now = await self._look(parent, name)
-        if now is not None and await self._is_there(wanted, now, kept=kept):
-            if then is not None and identity(now.ino) == identity(then.ino):
-                await self._attributes(wanted, then, now.ino)
-            return
-        if now is None and kept:
-            return  # removed or renamed here
-        if now is not None and stat.S_ISDIR(now.mode) and then is not None:
-            await self._remove(_Removed(parent, name, then.ino))  # it took the place of a directory
-        await self._place(wanted, then, parent, name, path)
-        self._took(1)
-
-    async def _is_there(self, wanted: Attr, now: Attr, *, kept: bool) -> bool:
-        """Tell whether nothing has to come for a name; of several names of a file, the same one."""
-        if not kept and not await self._is_equal(self._there, wanted, now):
-            return False
-        if wanted.nlink == 1:
-            return True
-        return self._brought.setdefault(identity(wanted.ino), now.ino) == now.ino or kept
-
-    async def _place(
-        self, wanted: Attr, then: Attr | None, parent: int, name: bytes, path: bytes
-    ) -> None:
-        """Bring a version; let the later one have the name."""
-        beside = await self._beside(parent, name, 0)
-        await self._bring(wanted, parent, beside + PART)
-        await self._here.rename(parent, beside + PART, parent, beside)
-        for _ in range(TRIES):
-            now = await self._look(parent, name)
+        async def copy(parent: int, directory: bytes, item: tuple[bytes, Attr]) -> None:
+            name, attr = item
+            path = directory + b"/" + name
             try:
-                if now is None:
-                    await self._here.rename(parent, beside, parent, name, RENAME_NOREPLACE)
+                needed = path in changed or path in companions or name == ANNEX_PART
+                if needed or is_within(path, whole):
+                    await self._copy(attr, parent, name)
                     return
-                old = await self._is_past(now, wanted, then)
-                if not old and (stat.S_ISDIR(now.mode) or now.mtime_ns >= wanted.mtime_ns):
-                    break
-                await self._here.rename(parent, beside, parent, name, RENAME_EXCHANGE)
             except FsError as error:
-                if error.errno not in {errno.ENOENT, errno.EEXIST}:
+                if error.errno != errno.EDQUOT:
                     raise
-                continue
-            out = await self._here.lookup(parent, beside)
-            if await self._is_past(out, wanted, then):
-                await self._here.unlink(parent, beside)
-                return
-            break
-        self._tell(path, beside)
+                await copying.remove(self._here, parent, copying.temporary_name(name))
+                if path in changed:
+                    raise Refused(
+                        f"the old primary's {spelled(path)} exceeds a quota of uid {attr.uid} or "
+                        f"gid {attr.gid}: raise it with cfs quota set, then run cfs failback again"
+                    ) from error
+            await self._here.symlink(parent, name, link_to_common(path, common_name))
 
-    async def _is_past(self, one: Attr, wanted: Attr, then: Attr | None) -> bool:
-        """Tell whether a file here has nothing that is not in the version that is to come."""
-        if then is not None and _same(one, then):
-            return True
-        return await self._is_equal(self._there, wanted, one)
+        waiting = [(b"", await self._there.getattr(self._old_primary.root), top)]
+        while waiting:
+            path, wanted, ino = waiting.pop()
+            listing = await self._old_primary.entries(wanted, path)
+            present = await self._live.entries(await self._here.getattr(ino), path)
+            for name in present.keys() & listing.keys():
+                if listing[name].nlink > 1 and not present[name].target:
+                    self._linked[identity(listing[name].ino)] = present[name].ino
+            missing = [item for item in listing.items() if item[0] not in present]
+            for linked, at_once in ((False, AT_ONCE), (True, 1)):
+                some = [item for item in missing if _has_links(item[1]) == linked]
+                await run_all(partial(copy, ino, path), some, at_once=at_once)
+            await copying.finish(self._old_primary, wanted, self._here, ino)
+            present = await self._live.entries(await self._here.getattr(ino), path)
+            waiting += [
+                (path + b"/" + name, listing[name], attr.ino)
+                for name, attr in present.items()
+                if is_directory(attr)
+            ]
 
-    async def _is_equal(self, files: Files, one: Attr, here: Attr) -> bool:
-        """Tell whether a file has the bytes of one here: programs set sizes and times alike."""
-        if _data(one) != _data(here):
-            return False
-        if not stat.S_ISREG(one.mode) or not one.size:
-            return True
-        source = await files.open(one.ino, os.O_RDONLY)
-        try:
-            other = await self._here.open(here.ino, os.O_RDONLY)
-            try:
-                offset = 0
-                while piece := await files.read(source, offset, PIECE_BYTES):
-                    await self._pace(len(piece))
-                    if bytes(piece) != bytes(await self._here.read(other, offset, len(piece))):
-                        return False
-                    offset += len(piece)
-                return True
-            finally:
-                await self._here.release(other)
-        finally:
-            await files.release(source)
+    async def _copy(self, wanted: Attr, parent: int, name: bytes) -> None:
+        """Copy one entry, a directory without its contents. A file is named once it is whole."""
+        if is_directory(wanted):
+            await copying.create_like(self._here, wanted, parent, name)
+        else:
+            temporary = copying.temporary_name(name)
+            await copying.remove(self._here, parent, temporary)
+            await self._bring(wanted, parent, temporary)
+            await self._here.rename(parent, temporary, parent, name)
+        self._took(1)
 
     async def _bring(self, wanted: Attr, parent: int, name: bytes) -> None:
-        """Make what is there under this name: by a link if it is here, else by its bytes."""
-        ino = self._brought.get(identity(wanted.ino)) or await self._moved(wanted)
-        if ino:
-            await self._here.link(ino, parent, name)
-        else:
-            mode = stat.S_IFMT(wanted.mode) | stat.S_IMODE(wanted.mode)
-            made, _ = await self._here.create(
-                parent, name, mode, rdev=wanted.rdev, target=wanted.target
-            )
-            ino = made.ino
-            if stat.S_ISREG(wanted.mode):
-                await self._contents(wanted, ino)
-            await self._attributes(wanted, None, ino)
-            await self._here.setattr(ino, atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
+        """Create a file of the old primary here, sharing the data that is here already."""
+        here = self._here
+        if known := self._linked.get(identity(wanted.ino)):
+            await here.link(known, parent, name)
+            return
+        ino = await copying.create_like(here, wanted, parent, name)
+        if stat.S_ISREG(wanted.mode) and wanted.size:
+            if common := await self._moved(wanted):
+                await self._entries.contents(await here.getattr(common), await here.getattr(ino))
+            else:
+                await copying.transfer(self._there, wanted, here, ino, self._pace)
+        await copying.finish(self._old_primary, wanted, here, ino)
         if wanted.nlink > 1:
-            self._brought[identity(wanted.ino)] = ino
+            self._linked[identity(wanted.ino)] = ino
 
     async def _moved(self, wanted: Attr) -> int:
-        """Find a file here that only its names were changed of there; 0: there is none."""
-        try:
-            now = await self._here.getattr(wanted.ino)
-            then = await self._here.getattr(seen_in(self._slot, wanted.ino))
-        except FsError:
-            return 0
-        if not now.nlink or not _same(wanted, then) or not _same(now, then):
-            return 0
-        await self._attributes(wanted, then, now.ino)
-        return now.ino
+        """Find a file in the common snapshot if the old primary left its data alone; else 0."""
+        common = await self._entries.attr(seen_in(self._slot, wanted.ino))
+        return common.ino if common is not None and same_data(common, wanted) else 0
 
-    async def _contents(self, wanted: Attr, ino: int) -> None:
-        source = await self._there.open(wanted.ino, os.O_RDONLY)
-        try:
-            target = await self._here.open(ino, os.O_WRONLY)
+    # --- merging
+
+    async def _install(self, plan: Plan, promoted: Tree, kept: KeptTree) -> list[Entry]:
+        """Install the units that can be merged, and return an entry for every other change."""
+        installer = Installer(self._live, await self._aside.directory(b"work"))
+        await installer.recover()
+        entries: list[Entry] = []
+        for unit in plan.units:
+            wanted = [one for one in unit.changes if not installer.has_installed(one.path)]
+            reason = unit.reason
+            if wanted and not reason:
+                self._note(f"merging {spelled(wanted[0].path)}")
+                reason = await installer.install(
+                    wanted, base=promoted, source=kept, watched=self._watched(plan, unit),
+                    reuse=partial(self._reuse, {one.path: one.new for one in wanted}, kept),
+                )  # fmt: skip
+            if reason:
+                entries += [
+                    self._aside.entry_for(change, reason, plan.application_at(change.path))
+                    for change in worth_listing(wanted)
+                ]
+            else:
+                entries += await self._protect(unit.changes)
+        return entries
+
+    async def _protect(self, merged: Sequence[Change]) -> list[Entry]:
+        """Protect merged files as the old primary did. Returns entries for those that cannot be."""
+        entries: list[Entry] = []
+        for path, _, new in merged:
+            if new is None or new.protection is None:
+                continue
+            live = await self._live.find(path)
+            if live is None or (stat.S_ISREG(new.mode) and live.mtime_ns != new.mtime_ns):
+                continue  # somebody has already replaced the merged version
             try:
-                offset = 0
-                while piece := await self._there.read(source, offset, PIECE_BYTES):
-                    await self._pace(len(piece))
-                    await self._here.write(target, offset, piece)
-                    offset += len(piece)
-            finally:
-                await self._here.release(target)
-        finally:
-            await self._there.release(source)
+                await copying.protect(self._here, live.ino, new.protection)
+            except (FsError, Refused) as error:
+                if isinstance(error, FsError) and error.errno not in REFUSALS:
+                    raise
+                reason = f"it is merged, but could not be protected as at the old primary: {error}"
+                entries.append(Entry(path=b"protection:" + path, change=SETTING, reason=reason))
+        return entries
 
-    async def _attributes(self, wanted: Attr, then: Attr | None, ino: int) -> None:
-        """Have an inode here take over what changed there of its rights and attributes."""
-        here = self._here
-        if then is not None and wanted.ctime_ns == then.ctime_ns:
-            return
-        there = await _extended(self._there, wanted.ino)
-        if then is None and NOTES in there:
-            await here.client.commit(ino)
-            there[NOTES] = rebound(there[NOTES], wanted, await here.getattr(ino))
-        was = {} if then is None else await _extended(here, then.ino)
-        if there != was:
-            now = await _extended(here, ino)
-            for name in there.keys() | was.keys():
-                if there.get(name) == was.get(name) or now.get(name) != was.get(name):
-                    continue
-                if name in there:
-                    await here.setxattr(ino, name, there[name])
-                else:
-                    await here.removexattr(ino, name)
-        if then is not None:
-            attr = await here.getattr(ino)
-            later = wanted.ctime_ns > attr.ctime_ns or _rights(attr) == _rights(then)
-            if _rights(wanted) == _rights(then) or not later:
-                return
-        await here.setattr(ino, uid=wanted.uid, gid=wanted.gid)
-        if not stat.S_ISLNK(wanted.mode):
-            await here.setattr(ino, mode=stat.S_IMODE(wanted.mode))
+    def _watched(self, plan: Plan, unit: Unit) -> Watched:
+        def relevant(path: bytes) -> bool:
+            return path != self._aside.path and plan.key_of(path) in unit.keys
 
-    # --- what was removed there
+        return Watched(unit.tops, relevant)
 
-    async def _remove(self, gone: _Removed) -> None:
-        """Remove what was removed there, as far as nobody changed it here."""
-        now = await self._look(gone.parent, gone.name)
-        if now is None or identity(now.ino) != identity(gone.was):
-            return
-        if not stat.S_ISDIR(now.mode):
-            if _same(now, await self._here.getattr(gone.was)):
-                await self._here.unlink(gone.parent, gone.name)
-            return
-        for child, attr in (await _entries(self._here, gone.was)).items():
-            await self._remove(_Removed(now.ino, child, attr.ino))
-        try:
-            await self._here.rmdir(gone.parent, gone.name)
-        except FsError as error:
-            if error.errno != errno.ENOTEMPTY:
-                raise
+    async def _reuse(
+        self, originals: dict[bytes, Attr | None], kept: Tree, path: bytes, copy: Attr
+    ) -> int:
+        """Find the live inode for a file: its own if it was only renamed, else the copy of step 3.
 
-    # --- names
+        A link keeps the inode number of a renamed file, and charges no quota a second time.
+        """
+        original = originals.get(path)
+        if original is not None and original.protection is not None:
+            return 0  # once it is protected, its other name could not be removed
+        if original is not None and (ino := await self._moved(original)):
+            common = await self._here.getattr(ino)
+            unchanged = not await differs(self._common, common, self._old_primary, original)
+            if unchanged and (live := await self._still_live(self._common, common)):
+                return live
+        return await self._still_live(kept, copy)
 
-    async def _look(self, parent: int, name: bytes) -> Attr | None:
-        try:
-            return await self._here.lookup(parent, name)
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            return None
-
-    async def _beside(self, parent: int, name: bytes, reused: int) -> bytes:
-        """Give a free name for another version, or one that the kind `reused` has."""
-        tail, number = self._mark, 0
-        while True:
-            beside = name[: NAME_BYTES_MAX - len(tail + PART)] + tail
-            there = await self._look(parent, beside)
-            if there is None or stat.S_IFMT(there.mode) == reused:
-                return beside
-            number += 1
-            tail = self._mark + b"-%d" % number
-
-    def _tell(self, path: bytes, beside: bytes) -> None:
-        found = Conflict(path, path[: path.rindex(b"/") + 1] + beside)
-        if found not in self._told:
-            self._told.add(found)
-            self._note(found)
+    async def _still_live(self, snapshot: Tree, attr: Attr) -> int:
+        """Return the live inode of a file in a snapshot if it is unchanged; else 0."""
+        live = await self._entries.attr(of_present(attr.ino, self._here.client.router.site()))
+        if live is None or not live.nlink or await differs(snapshot, attr, self._live, live):
+            return 0
+        return live.ino
 
 
-async def _entries(files: Files, ino: int) -> Entries:
-    """List a directory whole, with attributes."""
-    entries = [entry async for page in files.pages(ino) for entry in page]
-    return {entry.name: await _attr(files, entry) for entry in entries}
+def worth_listing(changes: Sequence[Change]) -> list[Change]:
+    """Leave out annexes, the contents of removed directories, and new ones that have contents."""
+    changes = [one for one in changes if name_of(one.path) != ANNEX_PART]
+    gone = {one.path for one in changes if is_directory(one.old) and not is_directory(one.new)}
+    parents = {parent_of(one.path) for one in changes}
+    return [
+        one
+        for one in changes
+        if parent_of(one.path) not in gone and not (one.old is None and one.path in parents)
+    ]
 
 
-async def _attr(files: Files, entry: Listed) -> Attr:
-    return entry.attr if entry.attr is not None else await files.getattr(entry.ino)
+def _copied_whole(plan: Plan) -> set[bytes]:
+    """Return the directories whose unchanged files are copied too."""
+    if plan.entry_count <= COPIED_ENTRIES_MAX:
+        return {b""}
+    found = (plan.application_at(change.path) for change in plan.old_primary)
+    return {path for path in found if path is not None}
 
 
-async def _extended(files: Files, ino: int) -> dict[bytes, bytes]:
-    return {name: await files.getxattr(ino, name) for name in await files.listxattr(ino)}
-
-
-def _rights(attr: Attr) -> tuple[int, int, int]:
-    return stat.S_IMODE(attr.mode), attr.uid, attr.gid
-
-
-def _same(one: Attr, other: Attr) -> bool:
-    """Tell whether two looks at a file saw the same inode with the same bytes."""
-    return (identity(one.ino), one.data_version, _data(one)) == (
-        identity(other.ino), other.data_version, _data(other),
-    )  # fmt: skip
-
-
-def _data(attr: Attr) -> tuple[int, int, int, int, bytes]:
-    return stat.S_IFMT(attr.mode), attr.size, attr.mtime_ns, attr.rdev, attr.target
+def _has_links(attr: Attr) -> bool:
+    return attr.nlink > 1 and not is_directory(attr)

@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 
-import trio
-
 from cfs.core.api.admin import A, Request, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
-from cfs.fs.client.files import Files
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.commands.admin import AdminCommands, Table
 from cfs.fs.root.jobs.runner import Jobs
@@ -19,10 +16,12 @@ from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.snapshots import Snapshots
 from cfs.fs.root.workers import Worker
-from cfs.fs.site.conflicts import Conflicts
+from cfs.fs.site.conflicts import Client, Conflicts
 from cfs.fs.site.failback import Failback
 from cfs.fs.site.follower import Follower
 from cfs.fs.site.link import Link, Links
+from cfs.fs.site.resolving import Resolving
+from cfs.fs.site.settings import Settings
 from cfs.fs.site.source import Source
 from cfs.fs.site.standing import Standing
 from cfs.fs.site.takeover import Takeover
@@ -35,7 +34,7 @@ class Neighbour:
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
         snapshots: Snapshots, vault: Vault, data: DataPath, links: Links, worker: Worker,
-        client: Callable[[trio.Nursery], Awaitable[Files]], room: Callable[[], int | None],
+        client: Client, room: Callable[[], int | None],
         jobs: Jobs, resolve: Callable[[str], Awaitable[int]],
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
@@ -63,19 +62,29 @@ class Neighbour:
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
             can_call=links.known, connect=connect, standing=standing,
         )  # fmt: skip
-        conflicts = Conflicts(replica=replica, resolve=resolve)
+        conflicts = Conflicts(replica=replica, resolve=resolve, client=client)
+        settings = Settings(replica=replica, vault=vault)
         takeover = Takeover(
             replica=replica, follower=self.follower, connect=connect, standing=standing,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,
+            remember_settings=settings.remember,
         )  # fmt: skip
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,
             standing=standing, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
+            settings=settings,
         )  # fmt: skip
-        jobs.register(failback.kind)
-        self.table: Table = {**takeover.table, **failback.table, **conflicts.table}
+        resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
+        for kind in (failback.kind, failback.plan_kind, resolving.kind):
+            jobs.register(kind)
+        self.table: Table = {
+            **takeover.table,
+            **failback.table,
+            **conflicts.table,
+            **resolving.table,
+        }
         self.handlers: Mapping[str, Handler] = {
-            **self.source.handlers, **takeover.handlers, **failback.handlers
+            **self.source.handlers, **takeover.handlers, **failback.handlers, **settings.handlers
         }  # fmt: skip
         self.begin: Callable[[], Awaitable[None]] = self.follower.begin
 

@@ -116,7 +116,7 @@ class Source:
             return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call)
         return site.Site(
             name=name, role=known.role, term=known.term, moment=known.moment,
-            moment_ms=known.moment_ms, can_call=can_call,
+            moment_ms=known.moment_ms, can_call=can_call, safe_failback=True,
         )  # fmt: skip
 
     async def _yield(self, context: Context, request: site.Yield, _payload: Any) -> site.Moment:

@@ -23,10 +23,9 @@ from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.health import exposure
 from cfs.fs.root.replica import RootReplica
-from cfs.fs.site.conflicts import Conflicts
+from cfs.fs.site.conflicts import Conflict, Conflicts
 from cfs.fs.site.follower import Follower
 from cfs.fs.site.link import Connect, Link
-from cfs.fs.site.merging import Conflict
 from cfs.fs.site.standing import Standing
 from cfs.net.clocks import span
 from cfs.net.handlers import Context, Handler
@@ -57,8 +56,13 @@ class Takeover:
     def __init__(
         self, *, replica: RootReplica, follower: Follower, connect: Connect, standing: Standing,
         forget: Callable[[], Awaitable[None]], administer: Administer, conflicts: Conflicts,
+        remember_settings: Callable[[int], Awaitable[None]],
     ) -> None:  # fmt: skip
-        """`forget` drops the way to the other site; `administer` runs an operator's command."""
+        """`forget` drops the way to the other site; `administer` runs an operator's command.
+
+        For `remember_settings`, see `Settings.remember`.
+        """
+        self._remember_settings = remember_settings
         self._links_forget = forget
         self._administer = administer
         self._conflicts = conflicts
@@ -185,6 +189,7 @@ class Takeover:
                 if not accept_loss or not known.moment:
                     raise self._warning(known, error) from error
                 lost_ms = self._replica.now_ms() - known.moment_ms
+                await self._remember_settings(known.term + 1)
                 await self._standing.lead(known, known.term + 1, alone=True)
             else:
                 await self._standing.open()

@@ -91,11 +91,12 @@ class Site:
         self.takeover = Takeover(
             replica=self, follower=self.follower, connect=self.connect, standing=standing,
             forget=None, administer=None, conflicts=conflicts,
+            remember_settings=self.remember_settings,
         )  # type: ignore[arg-type]  # fmt: skip
         self.jobs = StartedJobs()
         self.failback = Failback(
             replica=self, connect=self.connect, snapshots=self, jobs=self.jobs, client=None,
-            standing=standing, conflicts=conflicts, take_keys=None,
+            standing=standing, conflicts=conflicts, settings=None, take_keys=None,
         )  # type: ignore[arg-type]  # fmt: skip
         self.jobs.kind = self.failback.kind
         self.standing = standing
@@ -108,6 +109,9 @@ class Site:
     async def keep(self, more: list[Any]) -> None:
         await trio.lowlevel.checkpoint()
         self.kept += more
+
+    async def remember_settings(self, _term: int) -> None:
+        await self.faults.step(lambda: None)
 
     # --- the replica
 

@@ -1,15 +1,17 @@
-"""What two sites did apart becomes one tree, and nothing that either wrote is gone."""
+"""Two in-memory sites that share a snapshot and then diverge, for the tests of failback."""
 
 from __future__ import annotations
 
 import os
 import random
 import stat
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-import pytest
+import msgspec
 import trio
+import trio.testing
 
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import FsError, Unavailable
@@ -18,25 +20,119 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.client.numbers import seen_in
-from cfs.fs.site.merging import Conflict, Merging
+from cfs.fs.site import resolving
+from cfs.fs.site.differences import Tree, is_within
+from cfs.fs.site.install import Installer
+from cfs.fs.site.merge_plan import AREA, Options
+from cfs.fs.site.merging import Keeper, Merging
+from cfs.fs.site.set_aside import Entry, KeptTree, SetAside, snapshot_names
 from tests.unit.fs.client.world import World, open_world
 
 SLOT = 1
+MARK = "site-a-2"
+SNAPSHOTS = snapshot_names(MARK, "site-b")
 NAMES = (b"x", b"y", b"z")
 DIRECTORY = stat.S_IFDIR
 CHANGES = ("create", "mkdir", "write", "release", "rename", "link", "unlink", "rmdir", "setattr",
            "setxattr", "removexattr")  # fmt: skip
 
+Edits = dict[str, str | None]
+"""New contents by path; None removes the file."""
 
-async def tree(files: Files, path: str = "/") -> dict[str, Any]:
-    """Spell a tree out: bytes of files, directories as trees."""
-    found: dict[str, Any] = {}
-    for entry in await files.list_directory(path):
-        below = f"{path.rstrip('/')}/{entry.name.decode()}"
-        is_directory = (await files.walk(below)).mode & 0o040000
-        found[entry.name.decode()] = (
-            await tree(files, below) if is_directory else await files.read_file(below)
-        )
+
+class Sites:
+    """The old primary `a` and the promoted site `b`."""
+
+    a: Files
+    b: Files
+
+    def __init__(self, left: World, right: World, first: Files) -> None:
+        self.left, self.right, self.first = left, right, first
+
+    async def diverge(self, common: Edits | None = None) -> None:
+        """Promote `b`, with the tree that `first` has made."""
+        await edit(self.first, common or {})
+        await apart(self.left, self.right)
+        self.a, self.b = await self.left.client("a"), await self.right.client("b")
+
+    def merging(self, here: Files) -> Merging:
+        return Merging(
+            there=self.a, here=here, slot=SLOT, mark=MARK, note=lambda _text: None, pace=pace,
+            took=lambda _count: None,
+        )  # fmt: skip
+
+    async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
+        """Merge, and return the entries that are set aside."""
+        keeper = Keeper(SNAPSHOTS, self.find, self.take)
+        await self.merging(here or self.b).run(options or Options(), keeper)
+        return {entry.path: entry for entry in await SetAside(self.b, MARK).entries()}
+
+    async def apply(self, path: bytes, *, whole: bool = False) -> set[bytes]:
+        """Apply the entries at and below a path, and return the paths that this settles."""
+        aside = SetAside(self.b, MARK)
+        kept = next(one for one in self.right.snapshots if one.name == SNAPSHOTS.old_primary)
+        common = Tree.of_snapshot(self.b, SLOT)
+        done = await resolving.apply(
+            aside, [one for one in await aside.entries() if is_within(one.path, {path})],
+            [path] if whole else [], Installer(Tree(self.b), await aside.directory(b"work")),
+            base=Tree.of_snapshot(self.b, await self.take("before", 1)), pace=pace,
+            source=KeptTree(self.b, seen_in(kept.epoch, kept.scope), common, SNAPSHOTS.common),
+        )  # fmt: skip
+        await aside.close(done)
+        return {one.path for one in done}
+
+    def find(self, name: str) -> int:
+        return next((one.epoch for one in self.right.snapshots if one.name == name), 0)
+
+    async def take(self, name: str, top: int) -> int:
+        await self.b.sync()
+        world, epoch = self.right, len(self.right.snapshots) + 1
+        batch = commands.Batch(world.clock.time_ns(), (commands.TakeSnapshot(epoch=epoch),))
+        await world.groups[1].propose(commands.encode_batch(batch))
+        world.snapshots += (Snapshot(epoch=epoch, name=name, scope=top, path="/", created_ms=0),)
+        return epoch
+
+
+def with_sites(story: Callable[[Sites], Awaitable[None]], level: int = 2) -> None:
+    """Run a story on virtual time."""
+
+    async def main() -> None:
+        async with open_world() as left, open_world() as right:
+            for world in (left, right):
+                world.map = msgspec.structs.replace(world.map, level=level)
+            await story(Sites(left, right, await left.client("first")))
+            for world in (left, right):
+                world.nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+async def pace(_count: int) -> None:
+    await trio.lowlevel.checkpoint()
+
+
+async def edit(files: Files, edits: Edits) -> None:
+    """Write and remove files, creating the directories that they need."""
+    for path, text in edits.items():
+        above, _, name = path.rpartition("/")
+        parent = await files.make_directories(above or "/")
+        if text is None:
+            await files.unlink(parent.ino, name.encode())
+        else:
+            await files.write_file(path, text.encode())
+    await files.sync()
+
+
+async def contents(files: Files, top: str = "") -> Edits:
+    """Return the text of every file below a directory, without the set-aside area."""
+    found: Edits = {}
+    for entry in await files.list_directory(top or "/"):
+        path = f"/{entry.name.decode()}"
+        if entry.kind == stat.S_IFREG:
+            found[path] = (await files.read_file(top + path)).decode()
+        elif entry.kind == DIRECTORY and path != AREA.decode():
+            below = await contents(files, top + path)
+            found |= {path + name: text for name, text in below.items()}
     return found
 
 
@@ -53,72 +149,9 @@ async def apart(left: World, right: World) -> None:
     takes_over = (commands.Follow(), commands.TakeSnapshot(epoch=SLOT), commands.Lead())
     batch = commands.Batch(right.clock.time_ns(), takes_over)
     await right.groups[1].propose(commands.encode_batch(batch))
-    right.snapshots = (Snapshot(epoch=SLOT, name="then", scope=1, path="/", created_ms=0),)
-
-
-async def merged(there: Files, here: Files) -> list[Conflict]:
-    async def pace(_count: int) -> None:
-        await trio.lowlevel.checkpoint()
-
-    found: list[Conflict] = []
-    merging = Merging(
-        there=there, here=here, slot=SLOT, mark="site-a", note=found.append, pace=pace,
-        took=lambda _count: None,
-    )  # fmt: skip
-    await merging.run()
-    return found
-
-
-def test_what_either_side_did_is_there_and_conflicts_are_told() -> None:
-    async def main() -> None:
-        async with open_world() as left, open_world() as right:
-            first = await left.client("first")
-            for name in ("same", "there", "here", "both", "gone", "gone-but", "moved"):
-                await first.write_file(f"/{name}", name.encode(), sync=True)
-            await first.make_directories("/dir/below")
-            await first.write_file("/dir/below/deep", b"deep", sync=True)
-            await first.make_directories("/left")
-            await first.write_file("/left/old", b"old", sync=True)
-            await first.sync()
-            await apart(left, right)
-            a, b = await left.client("a"), await right.client("b")
-            assert await tree(b) == await tree(a)
-            assert (await b.getattr(seen_in(SLOT, 1))).mode
-
-            await trio.sleep(1)
-            await a.write_file("/there", b"by a", sync=True)
-            await a.write_file("/both", b"by a, first", sync=True)
-            await a.write_file("/new", b"made by a", sync=True)
-            for name in (b"gone", b"gone-but"):
-                await a.unlink(1, name)
-            moved = (await a.walk("/moved")).ino
-            await a.rename(1, b"moved", (await a.walk("/dir")).ino, b"moved")
-            await a.write_file("/left/new", b"in a directory that b removes", sync=True)
-            await a.sync()
-            await trio.sleep(1)
-            await b.write_file("/here", b"by b", sync=True)
-            await b.write_file("/both", b"by b, later", sync=True)
-            await b.write_file("/gone-but", b"changed by b", sync=True)
-            await b.unlink((await b.walk("/left")).ino, b"old")
-            await b.rmdir(1, b"left")
-            await b.sync()
-
-            conflicts = await merged(a, b)
-            assert await tree(b) == {
-                "same": b"same", "there": b"by a", "here": b"by b", "both": b"by b, later",
-                "both.site-a": b"by a, first", "new": b"made by a", "gone-but": b"changed by b",
-                "dir": {"below": {"deep": b"deep"}, "moved": b"moved"},
-                "left": {"new": b"in a directory that b removes"},
-            }  # fmt: skip
-            assert (await b.walk("/dir/moved")).ino == moved
-            assert conflicts == [Conflict(b"/both", b"/both.site-a")]
-            before = await tree(b)
-            assert await merged(a, b) == conflicts
-            assert await tree(b) == before
-            for world in (left, right):
-                world.nursery.cancel_scope.cancel()
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    right.snapshots = (
+        Snapshot(epoch=SLOT, name=SNAPSHOTS.common, scope=1, path="/", created_ms=0),
+    )
 
 
 class People:
@@ -131,7 +164,9 @@ class People:
         """What was replaced here with open eyes, or removed."""
 
     async def entries(self, parent: int) -> list[Listed]:
-        return [entry async for page in self.files.pages(parent) for entry in page]
+        """List a directory, without the names that only failback uses."""
+        found = [entry async for page in self.files.pages(parent) for entry in page]
+        return [entry for entry in found if not entry.name.startswith(b".cfs-")]
 
     def bytes(self) -> bytes:
         self.count += 1
@@ -247,50 +282,3 @@ class Interrupted:
             return done
 
         return call
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_whatever_both_did_no_bytes_are_lost(seed: int) -> None:
-    chance = random.Random(seed)
-    at_a, at_b, busy = ((12, 0, 0.0), (0, 12, 0.0), (12, 12, 0.0), (12, 12, 0.2))[seed % 4]
-    fails = chance.choice((0.0, 0.03))
-
-    async def main() -> None:
-        async with open_world() as left, open_world() as right:
-            first = People(await left.client("first"), "first", chance)
-            for _ in range(25):
-                await first.act()
-            await first.files.sync()
-            await apart(left, right)
-            a = People(await left.client("a"), "a", chance)
-            b = People(await right.client("b"), "b", chance)
-            then = await b.whole()
-            for people, count in ((a, at_a), (b, at_b)):
-                for _ in range(count):
-                    await trio.sleep(0.1)
-                    await people.act()
-                await people.files.sync()
-            there, before = await a.whole(), await b.whole()
-            here: Any = Interrupted(b, chance, busy, fails)
-            for _ in range(100):
-                with suppress(Unavailable):
-                    conflicts = await merged(a.files, here)
-                    break
-            after = await b.whole()
-            if not at_b:
-                assert after == there
-                assert not conflicts
-            if not at_a:
-                assert after == before
-                assert not conflicts
-            new = (bytes_of(there) | bytes_of(before)) - bytes_of(then)
-            assert new <= bytes_of(after) | b.held
-            for path, beside in conflicts:
-                assert beside in after or busy, (path, beside)
-            if not busy:
-                assert set(await merged(a.files, b.files)) == set(conflicts)
-                assert await b.whole() == after
-            for world in (left, right):
-                world.nursery.cancel_scope.cancel()
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -1,0 +1,53 @@
+"""Recognises files and directories that belong to one application, by their names alone.
+
+This knowledge only ever makes failback more careful: a directory that matches nothing here is
+still treated as the directory of an unknown application (see `merge_plan`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+
+COMPANIONS = (b"-wal", b"-shm", b"-journal")
+"""SQLite keeps these files beside a database, and replays them into whichever file has its name."""
+
+_MARKERS: tuple[tuple[str, frozenset[bytes]], ...] = (
+    ("git work tree", frozenset({b".git"})),
+    ("git repository", frozenset({b"HEAD", b"objects", b"refs"})),
+    ("Mercurial work tree", frozenset({b".hg"})),
+    ("Subversion work tree", frozenset({b".svn"})),
+    ("PostgreSQL data directory", frozenset({b"PG_VERSION"})),
+    ("MySQL data directory", frozenset({b"ibdata1"})),
+    ("MongoDB data directory", frozenset({b"WiredTiger"})),
+    ("LevelDB or RocksDB store", frozenset({b"CURRENT", b"LOCK"})),
+    ("Delta table", frozenset({b"_delta_log"})),
+    ("Hudi table", frozenset({b".hoodie"})),
+)
+_SUFFIX = re.compile(rb"([-_](wal|shm|journal|lock|log|mj[0-9a-f]+)|[~#])+$", re.IGNORECASE)
+_LOG = re.compile(rb"wal|journal|log|redo|undo|manifest|aof|\d{4}", re.IGNORECASE)
+
+
+def application_of(names: Collection[bytes]) -> str:
+    """Name the kind of application directory that has these entries; empty if none is known."""
+    return next((kind for kind, marker in _MARKERS if all(one in names for one in marker)), "")
+
+
+def stem_of(name: bytes) -> bytes:
+    """Return the part of a name that related files share: `app` for `app.db-wal` and `.app.swp`."""
+    stem = _SUFFIX.sub(b"", name.lstrip(b".#~$").partition(b".")[0])
+    return stem or name
+
+
+def database_files(path: bytes) -> list[bytes]:
+    """Return the path of an SQLite database and of its companions, given any one of them."""
+    for suffix in COMPANIONS:
+        if path.endswith(suffix) and not path.endswith(b"/" + suffix):
+            path = path.removesuffix(suffix)
+            break
+    return [path, *(path + suffix for suffix in COMPANIONS)]
+
+
+def may_be_replayed(name: bytes) -> bool:
+    """Tell whether a name looks like a log or a segment that a program finds by listing."""
+    return _LOG.search(name) is not None
