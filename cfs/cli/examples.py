@@ -75,12 +75,14 @@ cfs s3 ca
 cfs s3 bucket list
 cfs s3 bucket remove talks
 cfs s3 bucket set talks --path /cfs/home/ann/talks --public
+cfs s3 defaults --private
 cfs s3 key create --user ann
 cfs s3 key create --user backup --write archive
 cfs s3 key list
 cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 :443 --https --domain s3.example
+cfs serve gateway --dir /var/lib/cfs/gateway --s3 :9000 --trusted-proxy 10.0.0.0/24
 cfs serve meta --dir /var/lib/cfs/meta
 cfs serve storage --dir /var/lib/cfs/storage
 cfs site apply /shop/orders.db

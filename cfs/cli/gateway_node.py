@@ -15,9 +15,10 @@ import trio
 
 from cfs.cli.client_node import ClientNode
 from cfs.cli.process import Process
+from cfs.cli.s3_identity import current_groups
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
-from cfs.core.api.s3 import Access
+from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
 from cfs.fs.gate.https import ClusterCertificate
@@ -27,6 +28,7 @@ from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.measured import Meter
 from cfs.fs.metrics import clients
 from cfs.net.certificates import is_web_name
+from cfs.net.http.proxies import Network, TrustedProxies
 from cfs.net.http.service import Service
 
 _LOG = structlog.get_logger()
@@ -47,6 +49,8 @@ class Place:
     tls: Callable[[], ssl.SSLContext] | None = None
     """Gives a certificate of the user's; or the cluster's is shown, if `https`."""
     https: bool = False
+    proxies: tuple[Network, ...] = ()
+    """Load balancers whose forwarding headers are believed."""
 
 
 async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: str = "") -> None:
@@ -69,8 +73,9 @@ async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: s
             tls = await _certified(node.process, own, place) if place.https else place.tls
             listen = partial(Service.run, host=place.host, port=place.port)
             await serve_s3(
-                node.process, files, listen, stopped, tls=tls, meter=meter, domains=place.domains
-            )
+                node.process, files, listen, stopped, tls=tls, meter=meter, domains=place.domains,
+                proxies=place.proxies,
+            )  # fmt: skip
             own.cancel_scope.cancel()
 
 
@@ -129,7 +134,7 @@ async def serve_beside(node: ClientNode, sock: socket.socket, stopped: trio.Even
 async def serve_s3(
     process: Process, files: Files, listen: Callable[..., Awaitable[None]], stopped: trio.Event,
     *, tls: Callable[[], ssl.SSLContext] | None = None, meter: Meter | None = None,
-    stop_s: float = STOP_S, domains: Iterable[str] = (),
+    stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
 ) -> None:  # fmt: skip
     """Answer S3 from a client until `stopped`; then open requests have `stop_s`, and it closes."""
 
@@ -140,10 +145,13 @@ async def serve_s3(
             raise Refused("a reader cannot be a gateway; join with the role gateway")
         return table
 
-    access = AccessTable(ask)
+    async def groups(key: Key) -> tuple[int, ...] | None:
+        return await process.threads.run(current_groups, key.user, key.uid)
+
+    access = AccessTable(ask, groups)
     gateway = Gateway(
         files=files, access=access, clock=process.clock, threads=process.threads,
-        entropy=process.entropy, hosts=Hosts(domains),
+        entropy=process.entropy, hosts=Hosts(domains), proxies=TrustedProxies(proxies),
     )  # fmt: skip
     service = Service(
         (meter or Meter()).wrap(gateway.answer), name="s3", refuse=refuse,

@@ -37,6 +37,30 @@ def show_authority(directory: Administrator = ADMIN) -> None:
     typer.echo(NodeDirectory(directory).identity().ca_bundle.decode(), nl=False)
 
 
+@app.command()
+def defaults(
+    private: Annotated[
+        bool | None,
+        typer.Option("--private/--shared", help="Whether new buckets are private to their owner."),
+    ] = None,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Show or choose whether new buckets are private.
+
+    New clusters are private, and S3 ACLs apply in them. With --shared, as in clusters created by
+    older releases, every user can read new buckets and objects, and ACLs are disabled unless a
+    bucket's ownership controls enable them. Existing files keep their permissions.
+    """
+    request = admin.S3DefaultsShow() if private is None else admin.S3DefaultsSet(private=private)
+    found = ask_admin(directory, request).private
+    if private is not None:
+        wait_for_gateways()
+    message = "private to their owner" if found else "shared: every user can read them"
+    outcome = "shown" if private is None else "set"
+    report(outcome, f"new buckets are {message}", as_json=as_json, private=found)
+
+
 @keys.command("create")
 def create_key(
     user: Annotated[

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import json
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -11,7 +12,7 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli.ask import run_once
+from cfs.cli.ask import ask_root, run_once
 from cfs.cli.configuration import ConfigurationError
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import place_of
@@ -21,6 +22,7 @@ from cfs.cli.screen import Console, one_line
 from cfs.cli.settling import wait_for_gateways
 from cfs.cli.snapshot import WIDTH, ask_admin
 from cfs.core.api import admin
+from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 
@@ -39,25 +41,57 @@ def create(
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Make a bucket, the directory NAME in the root of the file system, for a user."""
+    """Make a bucket, the directory NAME in the root of the file system, for a user.
+
+    The bucket is private if `cfs s3 defaults` says so.
+    """
     owner = identity_of(user, group)
-    run_once(_make, directory, name, owner)
+    run_once(partial(_make, private=_is_private(directory)), directory, name, owner)
     said = f"bucket {one_line(name)} belongs to {one_line(owner['user'])}"
     report("created", said, as_json=as_json, name=name, **owner)
 
 
-async def _make(directory: Path, name: str, owner: Identity) -> None:
+async def _make(directory: Path, name: str, owner: Identity, *, private: bool) -> None:
     from cfs.cli.client_node import open_files  # noqa: PLC0415 - a whole client
+    from cfs.fs.gate.s3 import grants  # noqa: PLC0415 - likewise
 
+    mode = 0o700 if private else 0o755
     async with open_files(directory) as files:
         try:
-            await files.mkdir(ROOT_INO, name.encode(), 0o755, uid=owner["uid"], gid=owner["gid"])
+            attr = await files.mkdir(
+                ROOT_INO, name.encode(), mode, uid=owner["uid"], gid=owner["gid"]
+            )
         except FsError as error:
             if error.errno != errno.EEXIST:
                 raise
             raise Refused(
                 f"{name} is there already; chown(1) on a mount changes whose it is"
             ) from None
+        if private:
+            await grants.apply(files, attr, grants.PRIVATE, None)
+
+
+def _is_private(directory: Path) -> bool:
+    """Read the cluster's default as gateways do, which a leader of any release answers."""
+    access = ask_root(directory, "root.keys", GetVolumeKeys(access=True)).access
+    return access is not None and bool(access.private)
+
+
+async def _publish(directory: Path, bucket: admin.S3BucketRow, others: list[str]) -> None:
+    """Tie a public bucket to its present directory, or to the first one if it has none yet."""
+    from cfs.cli.client_node import open_files  # noqa: PLC0415 - a whole client
+    from cfs.fs.gate.s3 import publication  # noqa: PLC0415 - likewise
+
+    async with open_files(directory) as files:
+        try:
+            attr = await files.walk(bucket.path or f"/{bucket.name}")
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+        else:
+            await publication.bind(files, bucket.name, attr.ino)
+            others = [*others, bucket.name]
+        await publication.unbind_others(files, others)
 
 
 @app.command("set")
@@ -75,7 +109,8 @@ def set_bucket(
 ) -> None:
     """Say which directory a bucket is, or let everybody read it; the rest stays as it is.
 
-    Without a key only those files are read that their modes let everybody read.
+    --public opens the listing and the current objects, except files and directories that were
+    closed on a mount. It ends when the bucket's directory is removed.
     """
     if path is None and public is None:
         raise ConfigurationError("nothing to change: give --path, --public or --private")
@@ -84,6 +119,9 @@ def set_bucket(
     wait_for_gateways()
     known = ask_admin(directory, admin.S3BucketList()).buckets
     shown = next(bucket for bucket in known if bucket.name == name)
+    if shown.public:
+        others = [bucket.name for bucket in known if bucket.public and bucket.name != name]
+        run_once(_publish, directory, shown, others)
     said = f"bucket {one_line(name)} is {_where(shown)}, for {_readers(shown)}"
     report("set", said, as_json=as_json, **admin.plain(shown))
 

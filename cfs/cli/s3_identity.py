@@ -40,6 +40,15 @@ def identity_of(user: str, group: str) -> Identity:
     }  # fmt: skip
 
 
+def current_groups(user: str, uid: int) -> tuple[int, ...] | None:
+    """Return a user's groups now; None unless this machine knows that name with that uid."""
+    try:
+        entry = pwd.getpwnam(user)
+    except (KeyError, ValueError):
+        return None
+    return tuple(os.getgrouplist(user, entry.pw_gid)) if entry.pw_uid == uid else None
+
+
 def _group(group: str, usual: int) -> int:
     if not group:
         return usual

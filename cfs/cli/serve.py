@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -82,6 +83,13 @@ def gateway(
         list[str] | None,
         typer.Option(help="A name of this address: buckets are also BUCKET.NAME; repeatable."),
     ] = None,
+    trusted_proxy: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Address or network of a load balancer whose X-Forwarded-For and "
+            "X-Forwarded-Proto headers count; repeatable."
+        ),
+    ] = None,
     metrics: Metrics = "",
 ) -> None:
     """Serve files to programs that speak S3."""
@@ -90,9 +98,13 @@ def gateway(
         raise ConfigurationError("--https is for the cluster's certificate; leave it out")
     host, port = address_of(s3)
     domains = tuple(host_of(name).removeprefix("*.").rstrip(".") for name in domain or ())
+    try:
+        proxies = tuple(ip_network(text, strict=False) for text in trusted_proxy or ())
+    except ValueError as error:
+        raise ConfigurationError(f"--trusted-proxy: {error}; write 10.0.0.0/24") from None
     tls = None if certificate is None else _read(certificate, key).context
     node = importlib.import_module("cfs.cli.gateway_node")
-    place = node.Place(host=host, port=port, domains=domains, tls=tls, https=https)
+    place = node.Place(host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies)
 
     async def run(nursery: trio.Nursery) -> None:
         await node.serve(nursery, directory, place, metrics)

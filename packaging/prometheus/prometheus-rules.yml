@@ -30,6 +30,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lost what programs had written: it was cut off for long"
           description: "its log names the files; cfs umount and cfs mount end this; cfs status names what is concerned"
+      - alert: CfsS3Errors
+        expr: increase(cfs_s3_errors_total{status=~"5..",status!="501"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} answers S3 requests with status {{ $labels.status }}"
+          description: "search its log for s3_request_failed and http_answer_failed; cfs status names what is concerned"
       - alert: CfsShardSilent
         expr: max by (job, cluster) (cfs_cluster_problems{kind="shard_silent"}) > 0
         for: 30s

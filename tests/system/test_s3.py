@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import http.client
+import json
 import os
 import re
 import shutil
@@ -326,3 +327,51 @@ def test_https_by_the_clusters_certificate(cluster, s3, key, tmp_path):
             with socket.create_connection(("127.0.0.1", urlsplit(address).port)) as plain:
                 context.wrap_socket(plain, server_hostname=name).close()
     assert (cluster.mount / "secure/a").read_bytes() == b"a"
+
+
+def test_a_locked_object_outlasts_mounts_and_snapshot_restores(cluster, s3) -> None:
+    admin, top = ("--dir", cluster.state / "admin"), cluster.mount / "locked"
+    here = {"Bucket": "locked", "Key": "d/k"}
+    s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+    versions = [s3.put_object(**here, Body=b"old")["VersionId"]]
+    cfs("snapshot", "create", "unlocked", *admin)
+    lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": "2100-01-01"}
+    versions.append(s3.put_object(**here, Body=b"locked", **lock)["VersionId"])
+    try:
+        for line in ("echo x >> d/k", "rm -r d", "mv d e", "mv ../locked ../moved"):
+            assert run("sh", "-c", line, cwd=top, check=False).returncode, line
+        assert cfs("snapshot", "restore", "unlocked", top, check=False).returncode
+        assert s3.get_object(**here)["Body"].read() == b"locked"
+        versions.append(s3.delete_object(**here)["VersionId"])
+        assert run("rm", "-r", top, check=False).returncode
+        assert s3.get_object(**here, VersionId=versions[1])["Body"].read() == b"locked"
+    finally:
+        for version in versions:
+            s3.delete_object(**here, VersionId=version, BypassGovernanceRetention=True)
+        delete = ("snapshot", "delete", "unlocked", *admin)
+        if job := re.search(r"job cancel (\d+)", cfs(*delete, check=False).stderr):
+            cfs("admin", "job", "cancel", job[1], *admin)  # a failed job keeps its snapshot
+            until(lambda: not cfs(*delete, check=False).returncode, seconds=60, what="deletion")
+
+
+def test_a_private_bucket_opens_to_a_network_behind_a_trusted_proxy(cluster, s3) -> None:
+    s3.create_bucket(Bucket="proxied")
+    s3.put_object(Bucket="proxied", Key="a", Body=b"a")
+    assert (cluster.mount / "proxied").stat().st_mode & 0o777 == 0o700
+    assert "private" in cfs("s3", "defaults", "--dir", cluster.state / "admin").stdout
+    rule = {
+        "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
+        "Resource": "arn:aws:s3:::proxied/*",
+        "Condition": {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
+    }  # fmt: skip
+    s3.put_bucket_policy(Bucket="proxied", Policy=json.dumps({"Statement": rule}))
+
+    def status(address: str, forwarded: str) -> int:
+        connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=60)
+        with contextlib.closing(connection):
+            connection.request("GET", "/proxied/a", headers={"X-Forwarded-For": forwarded})
+            return connection.getresponse().status
+
+    assert status(s3.meta.endpoint_url, "192.0.2.1") == 403
+    with serving(cluster, "--trusted-proxy", "127.0.0.1") as (_, address):
+        assert [status(address, peer) for peer in ("192.0.2.1", "198.51.100.1")] == [200, 403]

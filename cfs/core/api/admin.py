@@ -657,6 +657,22 @@ class S3BucketList(Request[S3Buckets], frozen=True, kw_only=True):
     """List the buckets that have settings."""
 
 
+class S3Defaults(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's defaults for new buckets."""
+
+    private: bool
+
+
+class S3DefaultsShow(Request[S3Defaults], frozen=True, kw_only=True):
+    """Show the defaults for new buckets."""
+
+
+class S3DefaultsSet(Request[S3Defaults], frozen=True, kw_only=True):
+    """Choose whether new buckets are private to their owner."""
+
+    private: bool
+
+
 # --- what is going on
 
 
@@ -1025,6 +1041,8 @@ COMMANDS: tuple[Command, ...] = (
     _row("s3_bucket_set", S3BucketSet, Done),
     _row("s3_bucket_remove", S3BucketRemove, Done),
     _row("s3_bucket_list", S3BucketList, S3Buckets),
+    _row("s3_defaults_show", S3DefaultsShow, S3Defaults),
+    _row("s3_defaults_set", S3DefaultsSet, S3Defaults),
     _row("findings", FindingList, Findings),
     _row("events", EventList, Events),
     _row("top", Top, Usage),

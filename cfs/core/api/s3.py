@@ -42,3 +42,5 @@ class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     keys: tuple[Key, ...] = ()
     buckets: tuple[Bucket, ...] = ()
+    private: bool = False
+    """New buckets are private to their owner, and ACLs are enabled. Older releases skip it."""

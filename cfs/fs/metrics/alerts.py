@@ -128,4 +128,11 @@ _OF_PROCESSES = (
         summary="{{ $labels.instance }} lost what programs had written: it was cut off for long",
         action="its log names the files; cfs umount and cfs mount end this",
     ),
+    Rule(
+        name="CfsS3Errors", severity=Severity.WARNING, after_s=0,
+        expression=f'increase({table.S3_ERRORS.name}{{status=~"5..",status!="501"}}[15m]) > 0',
+        fact="an S3 gateway answers requests with server errors",
+        summary="{{ $labels.instance }} answers S3 requests with status {{ $labels.status }}",
+        action="search its log for s3_request_failed and http_answer_failed",
+    ),
 )  # fmt: skip

@@ -48,7 +48,7 @@ def s3(page: Page, meter: S3Meter) -> None:
     """Show what an S3 gateway was asked."""
     for method, answered in meter.requests.items():
         page.put(table.S3_REQUESTS, answered, method)
-    for status, count in meter.errors.items():
+    for status, count in ({500: 0, 503: 0} | meter.errors).items():  # rate() needs the zero
         page.put(table.S3_ERRORS, count, str(status))
 
 

@@ -22,6 +22,7 @@ from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
 from cfs.core.root.sites import SECRET_FOLLOWS, SECRET_LINK
+from cfs.fs.root.commands.s3 import SECRET_PRIVATE, wrap_private
 from cfs.fs.root.keys.vault import SECRET_CUTS, Vault
 from cfs.fs.root.member.directory import Membership, NodeDirectory
 from cfs.fs.root.ports import Host
@@ -162,6 +163,7 @@ def _genesis(
     if (followed := plan.followed) is None:
         key = vault.new_volume_key(1)
         inherited[SECRET_CUTS] = vault.new_cuts()
+        inherited[SECRET_PRIVATE] = wrap_private(vault, private=True)
     else:
         key = vault.wrap_volume_key(1, followed.volume_key)
         inherited = {

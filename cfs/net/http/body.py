@@ -17,7 +17,7 @@ LINE_BYTES_MAX = 4096
 TRAILERS_MAX = 32
 AHEAD_BYTES = 512
 """Read at once where a line is wanted; what is behind it is copied once more."""
-_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?\r?\n")
+_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?\r\n")
 
 
 class StreamBody:
@@ -121,7 +121,7 @@ class StreamBody:
         self._early += memoryview(more)[:count]
 
     async def _next_chunk(self) -> None:
-        if not self._first and await self._line() not in {b"\r\n", b"\n"}:
+        if not self._first and await self._line() != b"\r\n":
             raise BadRequest(400, "a chunk of the body is longer than it says")
         self._first = False
         said = _SIZE.fullmatch(await self._line())
@@ -132,7 +132,7 @@ class StreamBody:
             return
         self._chunked = False
         for _ in range(TRAILERS_MAX):
-            if await self._line() in {b"\r\n", b"\n"}:
+            if await self._line() == b"\r\n":
                 return
         raise BadRequest(400, f"more than {TRAILERS_MAX} lines follow the body")
 
@@ -143,6 +143,8 @@ class StreamBody:
             await self._more(LINE_BYTES_MAX)
         line = bytes(self._early[:end])
         del self._early[:end]
+        if not line.endswith(b"\r\n") or b"\r" in line[:-2]:  # a proxy might split it otherwise
+            raise BadRequest(400, "a line between the chunks of the body must end with CRLF")
         return line
 
 

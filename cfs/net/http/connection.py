@@ -181,7 +181,7 @@ class Connection:
             length = len(body) if length is None else length
         bare = status in {204, 304} or (asked is not None and asked.method == "HEAD")
         chunked = length is None and not bare and (asked is None or asked.current)
-        if length is not None and status != 204:
+        if length is not None and status not in {204, 304}:
             headers["content-length"] = str(length)
         if chunked:
             headers["transfer-encoding"] = "chunked"

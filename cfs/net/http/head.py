@@ -54,6 +54,8 @@ class Head:
         self.chunked = "transfer-encoding" in headers
         if self.chunked and "content-length" in headers:
             raise BadRequest(400, "a body has a length or comes in chunks, not both")
+        if self.chunked and event.http_version < b"1.1":
+            raise BadRequest(400, "a body in chunks needs HTTP/1.1")
         self.length = 0 if self.chunked else int(headers.get("content-length", 0))
         self.current = event.http_version >= b"1.1"
         words = headers.get("connection", "").lower()

@@ -10,7 +10,13 @@ checking    those of long bodies, taken behind the bytes
 form        uploads by HTML forms; `form_policy` says who may send which
 access      keys and buckets as the cluster has them
 measured    what is counted of them
-policy      what bucket policies say; `policy_conditions`, `policy_variables`
+members     the headers of each operation, applied or refused; `shapes`: its XML; `manual`
+authorization    whose credentials a request runs with; `admitted`, `guests`, `actions`, `users`
+policy      what bucket policies say; `policy_conditions`, `policy_variables`, `policy_checks`
+grants      S3 ACLs as modes and POSIX ACLs; `canned` reads them from requests
+locks       Object Lock; `lock_operations`
+publication      ties a public bucket to its directory
+new_buckets, new_objects    the owner and the protection of what a request creates
 lifecycle   rules for what goes by itself; `expiry` keeps them
 errors      S3's codes, and what of ours is which
 answers     refusals, and answers that take long
@@ -19,7 +25,8 @@ scalars     numbers and dates in what clients send
 wildcards   patterns with `*` and `?`
 
 bucket_operations, object_operations, removal_operations    what can be asked for
-access_lists    those that change nothing are taken
+access_lists, sharing_operations    ACLs, policies, the public access block, ownership
+whole_checksums    those that end a multipart upload
 
 buckets     which directories are buckets, and for whom; `bucket_paths`
 keys        how keys are names of files, and where those lie that cannot be one

@@ -11,6 +11,7 @@ from cfs.fs.gate.s3.documents import Content, document
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.signed import Signed
+from cfs.fs.gate.s3.users import key_of_user
 from cfs.net.http.message import Request, Response
 
 XML = {"content-type": "application/xml"}
@@ -26,6 +27,8 @@ class Ask:
     query: Mapping[str, str]
     bucket: str
     key: bytes
+    operation: str
+    """Its name in the S3 API."""
     action: str
     """The operation, as policies call it."""
     signed: Signed | None
@@ -42,9 +45,11 @@ class Ask:
         return None if self.signed is None else self.signed.key
 
     def person(self, uid: int) -> Content:
-        """Tell of a user in an answer: by number; the asker by name, too."""
+        """Describe a user in an answer by uid; callers with a key also get the name."""
         user = self.user
-        name = user.user if user is not None and user.uid == uid else str(uid)
+        if user is not None and user.uid != uid:
+            user = key_of_user(uid, self.access)
+        name = str(uid) if user is None else user.user
         return [("ID", str(uid)), ("DisplayName", name)]
 
     def key_in(self, name: str) -> bytes:

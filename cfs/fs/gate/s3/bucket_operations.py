@@ -9,16 +9,19 @@ from functools import partial
 from urllib.parse import quote
 
 from cfs.core.api.s3 import Access
-from cfs.fs.gate.s3.ask import Ask, xml
-from cfs.fs.gate.s3.buckets import Buckets, Visit
-from cfs.fs.gate.s3.canned import check_canned
+from cfs.fs.gate.s3 import canned, guests, locks, publication
+from cfs.fs.gate.s3.admitted import Admitted
+from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, Ask, xml
+from cfs.fs.gate.s3.authorization import Authorization, Visit
+from cfs.fs.gate.s3.buckets import Buckets, visitor_of
 from cfs.fs.gate.s3.conditions import xml_date
 from cfs.fs.gate.s3.documents import Content
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX, Entry, Lister, Page, Wish
+from cfs.fs.gate.s3.new_buckets import DEFAULT_REGION, NewBucket
+from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.policy_conditions import value_of
-from cfs.fs.gate.s3.settings import Settings
-from cfs.fs.gate.s3.tree import Bucket
+from cfs.fs.gate.s3.settings import XATTR_BYTES_MAX, Settings
 from cfs.net.http.message import Response
 
 Encode = Callable[[bytes], str]
@@ -27,7 +30,9 @@ Encode = Callable[[bytes], str]
 class BucketOperations:
     """Carries them out."""
 
-    def __init__(self, buckets: Buckets, lister: Lister) -> None:
+    def __init__(self, buckets: Buckets, lister: Lister, authorization: Authorization) -> None:
+        self._authorization = authorization
+        self._files = authorization.files
         self._buckets = buckets
         self._lister = lister
 
@@ -38,6 +43,8 @@ class BucketOperations:
         prefix, after = ask.query.get("prefix", ""), ask.query.get("continuation-token", "")
         found = await self._buckets.open_to(ask.user, ask.access)
         found = [one for one in found if one.name.startswith(prefix) and one.name > after]
+        if region := ask.query.get("bucket-region"):
+            found = [one for one in found if await self._region(one.name, ask.access) == region]
         most = ask.number("max-buckets", 0, len(found)) or len(found)
         listed = [
             ("Bucket", [("Name", bucket.name), ("CreationDate", xml_date(bucket.attr.btime_ns))])
@@ -54,38 +61,54 @@ class BucketOperations:
         """`CreateBucket`."""
         if ask.user is None:
             raise S3Error("AccessDenied", "sign the request: nobody may make buckets")
-        check_canned(ask.headers)
-        if ask.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
-            raise S3Error("NotImplemented", "there is no object lock here")
-        await self._buckets.create(ask.bucket, ask.user, ask.access)
+        body = await Payload(ask.request, ask.signed).read(XATTR_BYTES_MAX)
+        new = NewBucket.of(self._files, ask, ask.user, body)
+        made = await self._buckets.create(ask.bucket, ask.user, ask.access, new.mode)
+        bucket = await self._buckets.open(ask.bucket, ask.access, visitor_of(ask.user))
+        await (new.apply if made else new.compare)(self._files, bucket)
         return Response(headers={"location": f"/{ask.bucket}"})
 
     async def head(self, ask: Ask) -> Response:
         """`HeadBucket`."""
-        await self.open(ask)
-        return Response(headers={"x-amz-bucket-region": "us-east-1"})
+        region = (await self.open(ask)).settings.region
+        return Response(headers={"x-amz-bucket-region": region or DEFAULT_REGION})
 
     async def remove(self, ask: Ask) -> Response:
         """`DeleteBucket`."""
-        await self._buckets.remove(await self.open(ask, writes=True), ask.access)
+        bucket = await self.open(ask, writes=True)
+        if await publication.is_published(self._files, ask.access, bucket.name, bucket.ino):
+            await publication.bind(self._files, bucket.name, bucket.ino)
+        await self._buckets.remove(bucket, ask.access)
         return Response(status=204)
 
     async def location(self, ask: Ask) -> Response:
         """`GetBucketLocation`."""
-        await self.open(ask)
-        return xml("LocationConstraint", "")
+        return xml("LocationConstraint", (await self.open(ask)).settings.region)
 
-    async def open(self, ask: Ask, *, writes: bool = False) -> Bucket:
+    async def _region(self, name: str, access: Access) -> str:
+        return (await self.settings(name, access)).region or DEFAULT_REGION
+
+    async def open(self, ask: Ask, *, writes: bool = False) -> Admitted:
         """Let a request into its bucket. Raises S3Error."""
-        version = ask.query.get("versionId", "")
-        values = partial(value_of, ask)
-        request = Visit(ask.user, ask.key, ask.action, values, writes, version, _implied(ask))
-        return await self._buckets.open(ask.bucket, ask.access, request)
+        visit = Visit(
+            ask.user, ask.key, ask.action, partial(value_of, ask), writes,
+            ask.query.get("versionId", ""), _implied(ask),
+            ask.headers.get("x-amz-expected-bucket-owner"),
+        )  # fmt: skip
+        return await self._authorization.open(ask.bucket, ask.access, visit)
 
-    async def open_source(self, ask: Ask, name: str, key: bytes, version: str = "") -> Bucket:
+    async def open_source(self, ask: Ask, name: str, key: bytes, version: str = "") -> Admitted:
         """Let a request read an object of another bucket. Raises S3Error."""
-        request = Visit(ask.user, key, "GetObject", partial(value_of, ask), version=version)
-        return await self._buckets.open(name, ask.access, request)
+        visit = Visit(
+            ask.user, key, "GetObject", partial(value_of, ask), version=version,
+            expected_owner=ask.headers.get("x-amz-source-expected-bucket-owner"),
+        )  # fmt: skip
+        return await self._authorization.open(name, ask.access, visit)
+
+    async def body(self, ask: Ask, *, summed: bool = True) -> bytes:
+        """Read the document of a request, but only once the request is admitted. Raises S3Error."""
+        await self.open(ask, writes=True)
+        return await Payload(ask.request, ask.signed, summed=summed).read(DOCUMENT_BYTES_MAX)
 
     async def settings(self, name: str, access: Access) -> Settings:
         """Give what the owner of a bucket has said; nothing of one that is not there."""
@@ -106,7 +129,7 @@ class BucketOperations:
         """`ListObjectsV2`."""
         token = ask.query.get("continuation-token")
         start = ask.key_in("start-after")
-        after = start if token is None else _from_token(token)
+        after = _from_token(token) if token else start
         page, encode, begun = await self._page(ask, after, going_on=token is not None)
         more: list[tuple[str, Content]] = [("KeyCount", len(page.entries) + len(page.common))]
         if token is not None:
@@ -126,7 +149,7 @@ class BucketOperations:
         prefix, delimiter = ask.key_in("prefix"), ask.key_in("delimiter")
         most = ask.number("max-keys", KEYS_MAX, KEYS_MAX)
         wish = Wish(prefix, delimiter, after, most, going_on)
-        page = await self._lister.page(bucket, wish)
+        page = await guests.page(self._authorization.tree, self._lister, bucket, wish)
         begun: list[tuple[str, Content]] = [
             ("Name", ask.bucket), ("Prefix", encode(prefix)), ("MaxKeys", most),
             ("IsTruncated", bool(page.last)), *folding(ask, encode),
@@ -138,8 +161,15 @@ def _implied(ask: Ask) -> tuple[str, ...]:
     """Give the actions that a request does beside its own; `tagging` is the field of a form."""
     if ask.action == "GetObjectAttributes":
         return ("GetObject",)
-    has_tags = ask.headers.get("x-amz-tagging") or ask.headers.get("tagging")
-    return ("PutObjectTagging",) if ask.action == "PutObject" and has_tags else ()
+    if ask.action != "PutObject":
+        return ()
+    implied = {
+        "PutObjectTagging": ask.headers.get("x-amz-tagging") or ask.headers.get("tagging"),
+        "PutObjectAcl": canned.shares(ask.headers),
+        "PutObjectRetention": ask.headers.get(locks.MODE),
+        "PutObjectLegalHold": ask.headers.get(locks.HOLD),
+    }
+    return tuple(action for action, asked in implied.items() if asked)
 
 
 def _contents(ask: Ask, page: Page, encode: Encode, *, owner: bool) -> list[tuple[str, Content]]:

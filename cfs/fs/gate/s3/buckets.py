@@ -1,4 +1,4 @@
-"""Buckets: which directories they are, and what a request may do in them.
+"""Buckets: which directories they are; `authorization` decides what a request may do in them.
 
 Every directory in the root of the file system is a bucket, as far as its name can be one and the
 user may enter it. Settings of the cluster (`cfs s3 bucket`) give others a name, and let anybody
@@ -11,7 +11,6 @@ import errno
 import re
 import stat
 from collections.abc import Collection
-from contextlib import suppress
 from typing import NamedTuple
 
 from cfs.core.api import s3
@@ -24,48 +23,14 @@ from cfs.fs.gate.callers import NOBODY
 from cfs.fs.gate.s3 import keys
 from cfs.fs.gate.s3.bucket_paths import Resolved, resolve
 from cfs.fs.gate.s3.errors import S3Error
-from cfs.fs.gate.s3.policy import judge
-from cfs.fs.gate.s3.policy_conditions import Values
-from cfs.fs.gate.s3.settings import PREFIX, Settings, read_settings
+from cfs.fs.gate.s3.settings import Settings, read_settings
 from cfs.fs.gate.s3.tree import UMASK, Bucket, Visitor
 
 _ASKED = re.compile(r"[A-Za-z0-9._-]{1,255}")
 """What clients let people ask for."""
 _NEW = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9-]|\.(?![.-])){1,61}[a-z0-9]")
 """What S3 lets a new bucket be called."""
-_ON_POLICY = {"GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"}
 ANYBODY = Visitor(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
-
-
-class Visit(NamedTuple):
-    """What a request wants in a bucket."""
-
-    user: s3.Key | None
-    """None: nobody signed it."""
-    key: bytes
-    action: str
-    """Empty: the policy is asked later, for each of the keys that the body names."""
-    values: Values
-    """What conditions of policies ask for."""
-    writes: bool = False
-    version: str = ""
-    """Of the object, if one is named."""
-    implied: tuple[str, ...] = ()
-    """Actions that it does beside its own."""
-
-    @property
-    def needed(self) -> str:
-        """The action that lets strangers in: `GetObject` of a version is `GetObjectVersion`."""
-        return self._of_version(self.action)
-
-    @property
-    def actions(self) -> set[str]:
-        """The actions of which a policy denies none, or else this request."""
-        plain = {self.action, *self.implied}
-        return plain | {self._of_version(action) for action in plain}
-
-    def _of_version(self, action: str) -> str:
-        return action.replace("Object", "ObjectVersion") if self.version else action
 
 
 class Listed(NamedTuple):
@@ -94,29 +59,15 @@ class Buckets:
     def __init__(self, files: Files) -> None:
         self._files = files
 
-    async def open(self, name: str, access: s3.Access, visit: Visit) -> Bucket:
-        """Let a request into a bucket. Raises NoSuchBucket, AccessDenied."""
-        key, writes = visit.user, visit.writes
-        said = _settings(access, name)
-        if key is not None and key.grants:
-            granted = key.grants.get(name)
-            if granted is None or (writes and granted != s3.WRITE):
-                what = "write to" if writes else "read"
-                raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
-        found = await self._resolve(said)
-        attr = None if found is None else found.attr
-        policy = "" if attr is None else (await read_settings(self._files, attr.ino)).policy
-        if key is None:
-            _check_stranger(policy, said, visit)
-        elif visit.action:
-            _check_user(policy, name, visit)
-        if found is None:
+    async def open(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket:
+        """Open a bucket for a visitor. Raises NoSuchBucket, EACCES."""
+        bucket = await self.open_as(name, access, visitor)
+        if bucket is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
-        found.check(visitor_of(key).caller)
-        return Bucket(name, found.attr.ino, visitor_of(key))
+        return bucket
 
     async def open_as(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket | None:
-        """Open a bucket for background work; no policy applies. Raises EACCES."""
+        """Open a bucket, if it exists; no policy applies. Raises EACCES."""
         found = await self._resolve(_settings(access, name))
         if found is None:
             return None
@@ -163,8 +114,8 @@ class Buckets:
                 found.append(Listed(name, attr))
         return found
 
-    async def create(self, name: str, key: s3.Key, access: s3.Access) -> None:
-        """Make a bucket: a directory in the root. The user's own may be there. Raises S3Error."""
+    async def create(self, name: str, key: s3.Key, access: s3.Access, mode: int) -> bool:
+        """Make a bucket: a directory in the root. False: the user has it. Raises S3Error."""
         if not _NEW.fullmatch(name):
             raise S3Error(
                 "InvalidBucketName",
@@ -178,10 +129,10 @@ class Buckets:
         if key.grants and key.grants.get(name) != s3.WRITE:
             raise S3Error("AccessDenied", f"key {key.access} may not make bucket {name}")
         if there is not None:
-            return  # as in us-east-1, which is what `HeadBucket` says
+            return False  # as in us-east-1, which is what `HeadBucket` says
         try:
             await self._files.mkdir(
-                ROOT_INO, name.encode(), 0o777, uid=user.uid, gid=user.gid, umask=UMASK,
+                ROOT_INO, name.encode(), mode, uid=user.uid, gid=user.gid, umask=UMASK,
                 caller=user.caller,
             )  # fmt: skip
         except FsError as error:
@@ -193,6 +144,7 @@ class Buckets:
                 f"administrator can: cfs s3 bucket create {name} --user {key.user}",
             ) from None
         await self._files.sync_names()
+        return True
 
     async def remove(self, bucket: Bucket, access: s3.Access) -> None:
         """Remove an empty bucket. Raises BucketNotEmpty, AccessDenied."""
@@ -205,42 +157,6 @@ class Buckets:
                 raise
             raise S3Error("BucketNotEmpty", f"bucket {bucket.name} has objects") from None
         await self._files.sync_names()
-
-
-def _verdicts(policy: str, name: str, visit: Visit) -> dict[str, bool | None]:
-    """Ask the policy about each action of a request. Raises MalformedPolicy."""
-    return {a: judge(policy, name, visit.key, a, visit.user, visit.values) for a in visit.actions}
-
-
-def _check_stranger(policy: str, bucket: s3.Bucket, visit: Visit) -> None:
-    """Let a request in that nobody signed. Raises AccessDenied."""
-    with suppress(S3Error):
-        verdicts = _verdicts(policy, bucket.name, visit)
-        is_open = verdicts[visit.needed] or (bucket.public and not visit.writes)
-        if is_open and False not in verdicts.values():
-            return
-    raise S3Error("AccessDenied", f"sign the request: bucket {bucket.name} is not for everybody")
-
-
-def _check_user(policy: str, name: str, visit: Visit) -> None:
-    """Let a signed request in. Raises AccessDenied.
-
-    The policy of a directory that was renamed or copied speaks of another bucket. What it would
-    deny is not known, so all is denied but mending it.
-    """
-    try:
-        verdicts = _verdicts(policy, name, visit)
-    except S3Error as error:
-        if visit.action in _ON_POLICY:
-            return
-        message = f"bucket {name} is shut by its policy ({error}): put another, or delete it"
-        raise S3Error("AccessDenied", message) from None
-    denied = sorted(action for action, verdict in verdicts.items() if verdict is False)
-    if denied:
-        message = f"the policy of bucket {name} denies {denied[0]}"
-        if visit.action in _ON_POLICY:
-            message += f"; root on a mount removes it: setfattr -x {PREFIX.decode()}policy BUCKET"
-        raise S3Error("AccessDenied", message)
 
 
 def _settings(access: s3.Access, name: str) -> s3.Bucket:

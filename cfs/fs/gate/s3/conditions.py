@@ -28,7 +28,7 @@ def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str
         raise _failed("If-Unmodified-Since")
     other, since = headers.get(prefix + "if-none-match"), headers.get(prefix + "if-modified-since")
     if other is not None:
-        same = _names(other, etag)
+        same = _names(other, etag, weak=True)
     else:
         moment = _seconds(since) if since is not None else None
         same = moment is not None and seconds <= moment
@@ -52,7 +52,7 @@ def check_write(headers: Mapping[str, str], etag: str | None) -> None:
             raise S3Error("NoSuchKey", "there is no object that If-Match could mean")
         if not _names(match, etag):
             raise _failed("If-Match")
-    if other is not None and etag is not None and _names(other, etag):
+    if other is not None and etag is not None and _names(other, etag, weak=True):
         raise _failed("If-None-Match")
 
 
@@ -76,8 +76,9 @@ def _moment(text: str) -> float | None:
     return _seconds(text)
 
 
-def _names(header: str, etag: str) -> bool:
-    tags = [tag.strip().removeprefix("W/").strip('"') for tag in header.split(",")]
+def _names(header: str, etag: str, *, weak: bool = False) -> bool:
+    """Compare entity tags; a weak one matches only in `If-None-Match` (RFC 9110, 8.8.3.2)."""
+    tags = [tag.strip().removeprefix("W/" if weak else "").strip('"') for tag in header.split(",")]
     return "*" in tags or etag in tags
 
 

@@ -16,6 +16,7 @@ from xml.parsers import expat
 from xml.sax.saxutils import escape
 
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.shapes import SHAPES, ShapeCheck
 
 NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 HEADING = '<?xml version="1.0" encoding="UTF-8"?>\n'
@@ -76,14 +77,33 @@ class Tree:
             raise S3Error("MalformedXML", f"<{self.name}> lacks <{name}>")
         return default
 
+    def flag(self, name: str) -> bool:
+        """Return a child that is true or false; false if it is absent. Raises MalformedXML."""
+        text = self.get(name, "false").strip().lower()
+        if text not in {"true", "false"}:
+            raise S3Error("MalformedXML", f"<{name}> is true or false, not {text}")
+        return text == "true"
+
 
 def parse(data: bytes, name: str) -> Tree:
-    """Read a document whose outermost element has a name. Raises MalformedXML."""
+    """Read a document whose outermost element has a name. Raises MalformedXML, NotImplemented."""
     builder, parser = ET.TreeBuilder(), expat.ParserCreate()
+    check = ShapeCheck(name) if name in SHAPES else None
+
+    def start(tag: str, attributes: dict[str, str]) -> None:
+        if check is not None:
+            check.enter(tag.rpartition(":")[2])
+        builder.start(tag, attributes)
+
+    def end(tag: str) -> None:
+        if check is not None:
+            check.leave()
+        builder.end(tag)
+
     parser.buffer_text = True
     parser.StartDoctypeDeclHandler = _refuse_declarations
-    parser.StartElementHandler = builder.start
-    parser.EndElementHandler = builder.end
+    parser.StartElementHandler = start
+    parser.EndElementHandler = end
     parser.CharacterDataHandler = builder.data
     try:
         parser.Parse(data, True)

@@ -215,6 +215,6 @@ def _skipping() -> Iterator[None]:
 def _fits(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
     """Tell whether a rule is about an object or version of its size and tags."""
     size = size_of(attr)
-    if size <= rule.larger > 0 or size >= rule.smaller > 0:
+    if size <= rule.larger > 0 or size >= rule.smaller > 0 or (rule.not_empty and not size):
         return False
     return rule.tags.items() <= notes.tags.items()

@@ -19,19 +19,22 @@ _DOCUMENTS: dict[str, tuple[str, Content]] = {
     ),
     "logging": ("BucketLoggingStatus", ""),
     "notification": ("NotificationConfiguration", ""),
-    "ownershipControls": (
-        "OwnershipControls",
-        [("Rule", [("ObjectOwnership", "BucketOwnerEnforced")])],
-    ),
     "requestPayment": ("RequestPaymentConfiguration", [("Payer", "BucketOwner")]),
 }
 _NOT_THERE = {
-    "object-lock": "ObjectLockConfigurationNotFoundError",
-    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
     "website": "NoSuchWebsiteConfiguration",
 }
-WORDS = (*_DOCUMENTS, *_NOT_THERE)
+WORDS = {
+    "accelerate": ("GetBucketAccelerateConfiguration", "GetAccelerateConfiguration"),
+    "encryption": ("GetBucketEncryption", "GetEncryptionConfiguration"),
+    "logging": ("GetBucketLogging", ""),
+    "notification": ("GetBucketNotificationConfiguration", "GetBucketNotification"),
+    "replication": ("GetBucketReplication", "GetReplicationConfiguration"),
+    "requestPayment": ("GetBucketRequestPayment", ""),
+    "website": ("GetBucketWebsite", ""),
+}
+"""By the word of the query: the operation, and its action in policies if that differs."""
 
 
 class FixedAnswers:

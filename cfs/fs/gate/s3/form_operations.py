@@ -11,11 +11,11 @@ from cfs.fs.gate.s3.bucket_operations import BucketOperations
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.form import read_form
 from cfs.fs.gate.s3.form_policy import verify_form
-from cfs.fs.gate.s3.object_operations import noted, version_header
+from cfs.fs.gate.s3.members import checked
+from cfs.fs.gate.s3.object_operations import ObjectOperations, noted, version_header
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.signed import KeyOf, Signed
 from cfs.fs.gate.s3.tagging import read_tags
-from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.http.message import Response
 
@@ -27,13 +27,13 @@ class FormOperations:
     """Carries it out."""
 
     def __init__(
-        self, buckets: BucketOperations, writer: Writer, versions: Versions,
+        self, buckets: BucketOperations, writer: Writer, objects: ObjectOperations,
         judge: Callable[[Check], Awaitable[Signed | None]],
     ) -> None:  # fmt: skip
         """`judge` has a signature checked against the keys that there are."""
         self._buckets = buckets
         self._writer = writer
-        self._versions = versions
+        self._objects = objects
         self._judge = judge
 
     async def post(self, ask: Ask) -> Response:
@@ -44,15 +44,15 @@ class FormOperations:
         key = key_of(form.key)
         if not key:
             raise S3Error("InvalidArgument", "the form names no key")
-        headers = {**fields, "x-amz-acl": fields.get("acl", "private")}
+        headers = fields | ({"x-amz-acl": fields["acl"]} if "acl" in fields else {})
         headers.pop("x-amz-decoded-content-length", None)  # a form's file is never in chunks
-        request = replace(ask.request, body=form.file, headers=headers)
+        request = checked(ask.operation, replace(ask.request, body=form.file, headers=headers), {})
         ask = replace(ask, request=request, key=key, signed=signed)
         notes = noted(headers)
         if "tagging" in fields:
             notes.tags = read_tags(key_of(fields["tagging"]))
         bucket = await self._buckets.open(ask, writes=True)
-        goal = await self._versions.begin(bucket, key, notes)
+        goal = await self._objects.goal(ask, bucket, notes)
         stored = await self._writer.put(goal, Payload(request, None, md5=True), notes, {})
         return _answer(ask, stored.notes.etag, version_header(stored.notes))
 

@@ -4,7 +4,7 @@
         {"bucket": "photos"}, ["eq", "$acl", "private"], ["starts-with", "$key", "ann/"],
         ["content-length-range", 1, 1048576]]}
 
-Every field has a condition, but for the signature's own and those that begin with `x-ignore-`.
+Every field has a condition, but for the signature's own, checksums, and `x-ignore-*`.
 One on the key holds with `${filename}` as it stands, or with the file's name in its place.
 """
 
@@ -26,6 +26,7 @@ from cfs.fs.gate.s3.signature import signing_key
 from cfs.fs.gate.s3.signed import ALGORITHM, KeyOf, Signed, known
 
 _FREE = {"policy", "signature", "x-amz-signature", "awsaccesskeyid", "file"}
+_FREE_PREFIXES = ("x-ignore-", "x-amz-checksum-")
 
 
 def verify_form(form: Form, bucket: str, key_of: KeyOf, now_s: float) -> Signed | None:
@@ -112,7 +113,7 @@ def _hold(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None:
                 "AccessDenied",
                 f"Invalid according to Policy: Policy Condition failed: {json.dumps(condition)}",
             )
-    extra = sorted(n for n in values if n not in covered and not n.startswith("x-ignore-"))
+    extra = sorted(n for n in values if n not in covered and not n.startswith(_FREE_PREFIXES))
     if extra:
         raise S3Error(
             "AccessDenied", f"Invalid according to Policy: Extra input fields: {', '.join(extra)}"

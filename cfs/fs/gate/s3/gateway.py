@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from cfs.core.errors import CfsError
@@ -13,6 +14,7 @@ from cfs.fs.gate.s3.access import AccessTable
 from cfs.fs.gate.s3.access_lists import AccessLists
 from cfs.fs.gate.s3.answers import failure, refusal
 from cfs.fs.gate.s3.ask import Ask, taken_apart
+from cfs.fs.gate.s3.authorization import Authorization
 from cfs.fs.gate.s3.bucket_operations import BucketOperations
 from cfs.fs.gate.s3.buckets import Buckets
 from cfs.fs.gate.s3.cors import granted
@@ -22,12 +24,15 @@ from cfs.fs.gate.s3.fixed import FixedAnswers
 from cfs.fs.gate.s3.form_operations import Check, FormOperations
 from cfs.fs.gate.s3.hosts import Hosts
 from cfs.fs.gate.s3.listing import Lister
+from cfs.fs.gate.s3.lock_operations import LockOperations
+from cfs.fs.gate.s3.members import ENCRYPTION, checked
 from cfs.fs.gate.s3.migration import Migration
 from cfs.fs.gate.s3.object_operations import ObjectOperations
 from cfs.fs.gate.s3.operations import COPIES, Operation, missing, table_of, word_of
 from cfs.fs.gate.s3.query_headers import with_query_headers
 from cfs.fs.gate.s3.removal_operations import RemovalOperations
 from cfs.fs.gate.s3.settings_operations import SettingsOperations
+from cfs.fs.gate.s3.sharing_operations import SharingOperations
 from cfs.fs.gate.s3.signature import parse_query, verify
 from cfs.fs.gate.s3.signed import Signed
 from cfs.fs.gate.s3.tree import Tree, anew
@@ -37,6 +42,7 @@ from cfs.fs.gate.s3.version_operations import VersionOperations
 from cfs.fs.gate.s3.versions import Versions
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.http.message import Request, Response
+from cfs.net.http.proxies import TrustedProxies
 from cfs.net.ports import Entropy, Threads, WallClock
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -51,18 +57,20 @@ class Gateway:
 
     def __init__(
         self, *, files: Files, access: AccessTable, clock: WallClock, threads: Threads,
-        entropy: Entropy, hosts: Hosts | None = None,
+        entropy: Entropy, hosts: Hosts | None = None, proxies: TrustedProxies | None = None,
     ) -> None:  # fmt: skip
         self._access = access
         self._hosts = hosts or Hosts()
+        self._proxies = proxies or TrustedProxies()
         self._clock = clock
         self._queue = files.client.queue
         tree = Tree(files, clock, entropy)
         found = Buckets(files)
         lister = Lister(tree)
-        buckets = BucketOperations(found, lister)
         writer = Writer(tree, threads, entropy)
         versions = Versions(tree, writer, clock, entropy)
+        authorization = Authorization(found, tree, versions, access.current)
+        buckets = BucketOperations(found, lister, authorization)
         objects = ObjectOperations(buckets, tree, writer, versions)
         parts = Uploads(tree, writer, versions, entropy)
         uploads = UploadOperations(buckets, objects, parts, writer)
@@ -73,18 +81,20 @@ class Gateway:
         self.migration = Migration(tree, found, access)
         """Is to run beside, too."""
         settings = SettingsOperations(buckets, files)
+        locks = LockOperations(buckets, objects)
         self._buckets = buckets
         self._table = table_of(
             buckets, settings, objects, uploads, FixedAnswers(buckets),
             VersionOperations(buckets, lister, versions),
-            FormOperations(buckets, writer, versions, self._judged), AccessLists(buckets, tree),
-            RemovalOperations(buckets, tree, versions),
+            FormOperations(buckets, writer, objects, self._judged), AccessLists(buckets, objects),
+            RemovalOperations(buckets, tree, versions, locks), SharingOperations(buckets, files),
+            locks,
         )  # fmt: skip
 
     async def answer(self, request: Request) -> Response:
         """Answer a request; never raises what a client can cause."""
         try:
-            response = await self._carried_out(request)
+            response = await self._carried_out(self._proxies.resolve(request))
         except CfsError as error:
             response = failure(error, request)
         more = {"x-amz-request-id": request.id}
@@ -105,11 +115,11 @@ class Gateway:
         values = dict(query)
         meant = with_query_headers(request, values)
         operation = self._operation(meant, values, bucket, key)
+        signed = await self._judged(lambda keys, now_s: verify(request, query, keys, now_s, path))
         ask = Ask(
-            request=meant, query=values, bucket=bucket, key=key, action=operation.action,
-            signed=await self._judged(
-                lambda keys, now_s: verify(request, query, keys, now_s, path)
-            ), access=self._access.table,
+            request=checked(operation.name, meant, values), query=values, bucket=bucket, key=key,
+            operation=operation.name, action=operation.action, signed=signed,
+            access=self._access.table,
         )  # fmt: skip
         again = partial(anew, partial(operation.run, ask))  # for those that read no body
         if request.method in {"GET", "HEAD"}:
@@ -118,6 +128,8 @@ class Gateway:
         response = await (again() if operation.name in COPIES else operation.run(ask))
         if self._queue.lost_count != lost_count:  # whose they were is not known
             raise S3Error("ServiceUnavailable", "changes were lost on their way; try again")
+        if ask.headers.get(ENCRYPTION):  # all data is encrypted
+            response.headers = {**response.headers, ENCRYPTION: "AES256"}
         return response
 
     def _operation(
@@ -156,12 +168,16 @@ class Gateway:
     async def _judged(self, check: Check) -> Signed | None:
         now_s = self._clock.time_ns() / 1e9
         try:
-            return check(self._access.key, now_s)
+            signed = check(self._access.key, now_s)
         except S3Error as error:
             if error.name != "InvalidAccessKeyId":
                 raise
-        await self._access.refresh()  # it may be new
-        return check(self._access.key, now_s)
+            await self._access.refresh()  # it may be new
+            signed = check(self._access.key, now_s)
+        if signed is None:
+            return None
+        key = await self._access.current(signed.key)
+        return signed if key is signed.key else replace(signed, key=key)
 
 
 def refuse(status: int, reason: str, request_id: str) -> Response:

@@ -6,7 +6,6 @@ A rule that says more than is carried out here is refused: half of it could remo
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -17,23 +16,10 @@ from cfs.fs.gate.s3.documents import Content, Tree
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.settings import DAY_MS, ExpiryRule
+from cfs.fs.gate.s3.tagging import TAGS_MAX, tags_in
 
 RULES_MAX = 1000
 ID_CHARACTERS_MAX = 255
-_FILTER = {"Prefix", "Tag", "ObjectSizeGreaterThan", "ObjectSizeLessThan"}
-_KNOWN: Mapping[str, set[str]] = {
-    "Rule": {
-        "ID", "Status", "Prefix", "Filter", "Expiration", "NoncurrentVersionExpiration",
-        "AbortIncompleteMultipartUpload",
-    },
-    "Filter": {*_FILTER, "And"},
-    "And": _FILTER,
-    "Tag": {"Key", "Value"},
-    "Expiration": {"Days", "Date", "ExpiredObjectDeleteMarker"},
-    "NoncurrentVersionExpiration": {"NoncurrentDays", "NewerNoncurrentVersions"},
-    "AbortIncompleteMultipartUpload": {"DaysAfterInitiation"},
-}  # fmt: skip
-"""What may stand in what."""
 
 
 def read_rules(tree: Tree) -> list[ExpiryRule]:
@@ -47,7 +33,7 @@ def read_rules(tree: Tree) -> list[ExpiryRule]:
 
 
 def _rule(tree: Tree) -> ExpiryRule:
-    _check(tree)
+    _check_filter(tree)
     if tree.get("Status").strip() not in {"Enabled", "Disabled"}:
         raise S3Error("MalformedXML", "Status is Enabled or Disabled")
     found: dict[str, Any] = {"id": tree.get("ID", ""), "prefix": tree.get("Prefix", "")}
@@ -56,13 +42,14 @@ def _rule(tree: Tree) -> ExpiryRule:
     for one in tree.all("Filter"):
         inside = one.all("And")[0] if one.all("And") else one
         found["prefix"] = inside.get("Prefix", found["prefix"])
-        found["tags"] = {tag.get("Key"): tag.get("Value") for tag in inside.all("Tag")}
+        found["tags"] = tags_in(inside, TAGS_MAX)
         found["larger"] = _number(inside, "ObjectSizeGreaterThan")
-        found["smaller"] = _number(inside, "ObjectSizeLessThan")
+        found["not_empty"] = bool(inside.all("ObjectSizeGreaterThan")) and not found["larger"]
+        found["smaller"] = _number(inside, "ObjectSizeLessThan", least=1)
     for one in tree.all("Expiration"):
         found["days"] = _number(one, "Days", least=1)
         found["date_ms"] = _date_ms(one.get("Date", "").strip())
-        found["markers"] = one.get("ExpiredObjectDeleteMarker", "").strip().lower() == "true"
+        found["markers"] = one.flag("ExpiredObjectDeleteMarker")
     for one in tree.all("NoncurrentVersionExpiration"):
         found["versions_days"] = _number(one, "NoncurrentDays", least=1)
         found["versions_kept"] = _number(one, "NewerNoncurrentVersions", least=1)
@@ -83,23 +70,22 @@ def _check_sense(rule: ExpiryRule) -> None:
         raise S3Error("MalformedXML", "NewerNoncurrentVersions stands beside NoncurrentDays")
     if not any((rule.days, rule.date_ms, rule.markers, rule.versions_days, rule.uploads_days)):
         raise S3Error("MalformedXML", "a rule says what goes when")
-    if rule.uploads_days and (rule.tags or rule.larger or rule.smaller):
+    if rule.uploads_days and (rule.tags or rule.larger or rule.not_empty or rule.smaller):
         raise S3Error("InvalidRequest", "uploads that nobody ends have neither tags nor a size")
 
 
-def _check(tree: Tree) -> None:
-    """Refuse what no rule here knows. Raises NotImplemented."""
-    known = _KNOWN.get(tree.name, set())
-    for one in tree.all():
-        if one.name not in known:
-            raise S3Error("NotImplemented", f"rules with {one.name} are not carried out here")
-        _check(one)
+def _check_filter(rule: Tree) -> None:
+    """Refuse a rule that selects its objects in two ways. Raises MalformedXML."""
+    if rule.all("Prefix") and rule.all("Filter"):
+        raise S3Error("MalformedXML", "a rule has either a Prefix or a Filter, not both")
+    if any(len(one.all()) > 1 for one in rule.all("Filter")):
+        raise S3Error("MalformedXML", "a Filter has one condition; put several inside <And>")
 
 
 def _number(tree: Tree, name: str, least: int = 0) -> int:
-    text = tree.get(name, "").strip()
-    if not text:
+    if not tree.all(name):
         return 0
+    text = tree.get(name).strip()
     number = read_decimal(text)
     if number is None or number < least:
         raise S3Error("InvalidArgument", f"{name} is a number from {least} on, not {text}")
@@ -126,12 +112,13 @@ def rule_elements(rule: ExpiryRule) -> list[tuple[str, Content]]:
         ("ID", rule.id), ("Status", "Enabled" if rule.enabled else "Disabled"),
         ("Prefix", rule.prefix) if rule.old_form else ("Filter", _filter(rule)),
     ]  # fmt: skip
-    if rule.days:
-        found.append(("Expiration", [("Days", rule.days)]))
+    expiration: list[tuple[str, Content]] = [("Days", rule.days)] if rule.days else []
     if rule.date_ms:
-        found.append(("Expiration", [("Date", xml_date(rule.date_ms * 1_000_000))]))
+        expiration.append(("Date", xml_date(rule.date_ms * 1_000_000)))
     if rule.markers:
-        found.append(("Expiration", [("ExpiredObjectDeleteMarker", True)]))
+        expiration.append(("ExpiredObjectDeleteMarker", True))
+    if expiration:
+        found.append(("Expiration", expiration))
     if rule.versions_days:
         kept = [("NewerNoncurrentVersions", rule.versions_kept)] if rule.versions_kept else []
         found.append(
@@ -148,6 +135,8 @@ def _filter(rule: ExpiryRule) -> Content:
     inside += [("Tag", [("Key", k), ("Value", v)]) for k, v in rule.tags.items()]
     sizes = ("ObjectSizeGreaterThan", rule.larger), ("ObjectSizeLessThan", rule.smaller)
     inside += [(name, size) for name, size in sizes if size]
+    if rule.not_empty:
+        inside.append(("ObjectSizeGreaterThan", 0))
     if rule.prefix or not inside:
         inside.insert(0, ("Prefix", rule.prefix))
     return [("And", inside)] if len(inside) > 1 else inside

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 
 from cfs.net.histogram import Histogram
-from cfs.net.http.message import Answer, Request, Response
+from cfs.net.http.message import Answer, BadRequest, Request, Response
 
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE")
 OTHERS = "others"
@@ -27,11 +27,18 @@ class Meter:
 
         async def counted(request: Request) -> Response:
             began = time.perf_counter()
-            response = await answer(request)
-            took = self.requests.get(request.method, self.requests[OTHERS])
-            took.observe(time.perf_counter() - began)
-            if response.status >= 400:
-                self.errors[response.status] = self.errors.get(response.status, 0) + 1
+            try:
+                response = await answer(request)
+            except Exception as error:  # the HTTP service answers it
+                self._count(request, began, error.status if isinstance(error, BadRequest) else 500)
+                raise
+            self._count(request, began, response.status)
             return response
 
         return counted
+
+    def _count(self, request: Request, began: float, status: int) -> None:
+        took = self.requests.get(request.method, self.requests[OTHERS])
+        took.observe(time.perf_counter() - began)
+        if status >= 400:
+            self.errors[status] = self.errors.get(status, 0) + 1

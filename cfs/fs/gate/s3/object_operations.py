@@ -5,6 +5,7 @@ from __future__ import annotations
 import mimetypes
 import os
 from collections.abc import Mapping
+from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote_to_bytes
 
 import trio
@@ -12,13 +13,16 @@ import trio
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3 import digests
-from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, Ask, xml
+from cfs.fs.gate.s3.admitted import Admitted
+from cfs.fs.gate.s3.ask import Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations
-from cfs.fs.gate.s3.canned import check_canned
 from cfs.fs.gate.s3.conditions import check_read, http_date, is_as_known, xml_date
 from cfs.fs.gate.s3.documents import Content
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.listing import KEYS_MAX
+from cfs.fs.gate.s3.locks import NewLock, check_future, lock_headers
+from cfs.fs.gate.s3.members import META
+from cfs.fs.gate.s3.new_objects import NewObject, deferred
 from cfs.fs.gate.s3.notes import PARTS_MAX, XATTR, Notes, read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
 from cfs.fs.gate.s3.reading import Span, check_unchanged, checksum, parse_range, read
@@ -28,20 +32,23 @@ from cfs.fs.gate.s3.versions import NULL, Versions
 from cfs.fs.gate.s3.writing import SMALL_BYTES, Stored, Writer
 from cfs.net.http.message import Response
 
-META = "x-amz-meta-"
 META_BYTES_MAX = 8 << 10
 KEPT = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
 """Headers that readers get as writers sent them."""
 UNKNOWN_TYPE = "binary/octet-stream"
-_REFUSED = {
-    "x-amz-server-side-encryption-customer-algorithm": "encryption by a customer's key",
-    "x-amz-object-lock-mode": "object lock",
-    "x-amz-object-lock-legal-hold": "object lock",
-    "x-amz-object-lock-event-hold": "object lock",
-    "x-amz-object-lock-retain-until-date": "object lock",
-    "x-amz-write-offset-bytes": "appending to an object",
-    "x-amz-website-redirect-location": "website",
-}
+_COMPRESSED = {
+    "gzip": "application/gzip", "bzip2": "application/x-bzip2", "xz": "application/x-xz",
+    "compress": "application/x-compress",
+}  # fmt: skip
+_ATTRIBUTES = {"ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"}
+
+
+class Source(NamedTuple):
+    """The source of a copy; it is read with the credentials that its own bucket admits."""
+
+    bucket: Admitted
+    key: bytes
+    version: str
 
 
 class ObjectOperations:
@@ -61,7 +68,7 @@ class ObjectOperations:
     async def get(self, ask: Ask) -> Response:
         """`GetObject`."""
         bucket = await self._buckets.open(ask)
-        found, notes = await self._found(bucket, ask.key, ask.query.get("versionId", ""))
+        found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
         access.check(found.attr, bucket.visitor.caller, access.READ)
         headers = shown(ask, found, notes)
         try:
@@ -75,6 +82,8 @@ class ObjectOperations:
         span = parse_range(wish, size) if wish and is_as_known(ask.headers, headers) else None
         summed = notes if span is None else Notes()
         if "partNumber" in ask.query:
+            if wish:
+                raise S3Error("InvalidRequest", "ask for either a range or a partNumber")
             span = _part(ask, notes, size)
             summed = notes.of_part(ask.number("partNumber", 0, PARTS_MAX))
             headers["x-amz-mp-parts-count"] = str(len(notes.parts) or 1)
@@ -91,8 +100,13 @@ class ObjectOperations:
         body = await read(self.files, found, bucket.visitor, span)
         return Response(status=status, headers=headers, body=body, length=length)
 
-    async def _found(self, bucket: Bucket, key: bytes, version: str) -> tuple[Found, Notes]:
+    async def find(self, bucket: Admitted, key: bytes, version: str) -> tuple[Found, Notes]:
         """Find an object, or a version of it. Raises NoSuchKey and its like."""
+        found, notes = await self._found(bucket, key, version)
+        bucket.confirm(found.attr)
+        return found, notes
+
+    async def _found(self, bucket: Bucket, key: bytes, version: str) -> tuple[Found, Notes]:
         if not version:
             try:
                 found = await self.tree.find(bucket, key)
@@ -116,16 +130,42 @@ class ObjectOperations:
         notes = noted(told(ask))
         bucket = await self._buckets.open(ask, writes=True)
         payload = Payload(ask.request, ask.signed, md5=True)
-        goal = await self.versions.begin(bucket, ask.key, notes)
+        goal = await self.goal(ask, bucket, notes)
         stored = await self._writer.put(goal, payload, notes, ask.headers)
         headers = {"etag": f'"{stored.notes.etag}"', **checksum_headers(stored.notes)}
         return Response(headers=headers | version_header(stored.notes))
+
+    async def goal(self, ask: Ask, bucket: Admitted, notes: Notes) -> Goal:
+        """Return where a request stores its object, and with which protection. Raises S3Error."""
+        new, lock = self._wishes(ask, bucket)
+        goal = await self.versions.begin(bucket, ask.key, notes)
+        return lock.at(new.at(goal), self.tree, self.versions, bucket, ask.key)
+
+    def _wishes(self, ask: Ask, bucket: Admitted) -> tuple[NewObject, NewLock]:
+        lock = NewLock.of(self.files, bucket, ask.headers)
+        check_future(self.files, lock.retention)
+        return NewObject.of(self.files, ask, bucket, ask.headers), lock
+
+    def upload_notes(self, ask: Ask, bucket: Admitted) -> Notes:
+        """Return the notes of a new upload, with the headers that apply at its end."""
+        self._wishes(ask, bucket)
+        notes = noted(told(ask))
+        notes.headers |= deferred(ask.headers)
+        return notes
+
+    def upload_goal(self, ask: Ask, bucket: Admitted, notes: Notes, goal: Goal) -> Goal:
+        """Move the deferred headers from an upload's notes to its goal; they are checked anew."""
+        headers = deferred(notes.headers)
+        notes.headers = {n: value for n, value in notes.headers.items() if n not in headers}
+        goal = NewObject.of(self.files, ask, bucket, headers).at(goal)
+        lock = NewLock.of(self.files, bucket, headers)
+        return lock.at(goal, self.tree, self.versions, bucket, ask.key)
 
     async def copy(self, ask: Ask) -> Response:
         """`CopyObject`."""
         found, notes, source = await self.source(ask)
         replaces = ask.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
-        itself = source == (ask.bucket, ask.key, "")
+        itself = (source.bucket.name, source.key, source.version) == (ask.bucket, ask.key, "")
         if itself and not replaces:
             raise S3Error("InvalidRequest", "an object is copied to itself only to change metadata")
         after = noted(told(ask)) if replaces else notes
@@ -139,10 +179,12 @@ class ObjectOperations:
         bucket = await self._buckets.open(ask, writes=True)
         name = ask.headers.get("x-amz-checksum-algorithm", "").lower()
         if name and name not in notes.checksum:
-            value = await checksum(self.files, found, bucket.visitor, name, self._writer.threads)
+            value = await checksum(
+                self.files, found, source.bucket.visitor, name, self._writer.threads
+            )
             after.checksum, after.part_sums, after.composite = {name: value}, {}, False
-        goal = await self.versions.begin(bucket, ask.key, after)
-        stored = await self._copy(bucket, ask, found, after, goal)
+        goal = await self.goal(ask, bucket, after)
+        stored = await self._copy(source.bucket, ask, found, after, goal)
         answer = xml(
             "CopyObjectResult",
             [
@@ -152,9 +194,11 @@ class ObjectOperations:
             ],
         )
         answer.headers = {**answer.headers, **version_header(stored.notes)}
+        if source.version:
+            answer.headers = {**answer.headers, "x-amz-copy-source-version-id": source.version}
         return answer
 
-    async def source(self, ask: Ask) -> tuple[Found, Notes, tuple[str, bytes, str]]:
+    async def source(self, ask: Ask) -> tuple[Found, Notes, Source]:
         """Find what `x-amz-copy-source` names. Raises S3Error."""
         named, _, query = ask.headers["x-amz-copy-source"].partition("?")
         version = dict(parse_qsl(query)).get("versionId", "")
@@ -163,10 +207,10 @@ class ObjectOperations:
         if not key:
             raise S3Error("InvalidArgument", f"x-amz-copy-source is BUCKET/KEY, not {named}")
         bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key, version)
-        found, notes = await self._found(bucket, key, version)
+        found, notes = await self.find(bucket, key, version)
         access.check(found.attr, bucket.visitor.caller, access.READ)
         check_read(ask.headers, notes.etag, found.attr.mtime_ns, prefix="x-amz-copy-source-")
-        return found, notes, (bucket.name, key, version)
+        return found, notes, Source(bucket, key, version)
 
     async def _copy(
         self, bucket: Bucket, ask: Ask, found: Found, notes: Notes, goal: Goal
@@ -187,7 +231,7 @@ class ObjectOperations:
 
     async def _known(self, ask: Ask, *, writes: bool = False) -> tuple[Bucket, Found, Notes]:
         bucket = await self._buckets.open(ask, writes=writes)
-        found, notes = await self._found(bucket, ask.key, ask.query.get("versionId", ""))
+        found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
         want = access.WRITE if writes else access.READ
         access.check(found.attr, bucket.visitor.caller, want)
         return bucket, found, notes
@@ -199,7 +243,7 @@ class ObjectOperations:
 
     async def put_tags(self, ask: Ask) -> Response:
         """`PutObjectTagging`."""
-        tags = read_tags(await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX))
+        tags = read_tags(await self._buckets.body(ask))
         return await anew(lambda: self._tag(ask, tags, 200))
 
     async def remove_tags(self, ask: Ask) -> Response:
@@ -217,8 +261,9 @@ class ObjectOperations:
         """`GetObjectAttributes`."""
         _, found, notes = await self._known(ask)
         wanted = {w.strip() for w in ask.headers.get("x-amz-object-attributes", "").split(",")}
-        if wanted == {""}:
-            raise S3Error("InvalidArgument", "x-amz-object-attributes names what is wanted")
+        if not wanted <= _ATTRIBUTES:
+            names = ", ".join(sorted(_ATTRIBUTES))
+            raise S3Error("InvalidArgument", f"x-amz-object-attributes lists some of {names}")
         said: list[tuple[str, Content]] = []
         if "ETag" in wanted:
             said.append(("ETag", notes.etag))
@@ -293,10 +338,6 @@ def told(ask: Ask) -> Mapping[str, str]:
 
 def noted(headers: Mapping[str, str]) -> Notes:
     """Take from a request what readers are to be told. Raises S3Error."""
-    for name, what in _REFUSED.items():
-        if name in headers:
-            raise S3Error("NotImplemented", f"there is no {what} here")
-    check_canned(headers)
     meta = {n.removeprefix(META): v for n, v in headers.items() if n.startswith(META)}
     if sum(len(name) + len(value) for name, value in meta.items()) > META_BYTES_MAX:
         raise S3Error("MetadataTooLarge", f"metadata have at most {META_BYTES_MAX} bytes")
@@ -307,7 +348,10 @@ def noted(headers: Mapping[str, str]) -> Notes:
         kept["content-encoding"] = ",".join(rest)
         if not rest:
             del kept["content-encoding"]
-    tags = dict(parse_qsl(headers.get("x-amz-tagging", ""), keep_blank_values=True))
+    pairs = parse_qsl(headers.get("x-amz-tagging", ""), keep_blank_values=True)
+    tags = dict(sorted(pairs))
+    if len(tags) < len(pairs):
+        raise S3Error("InvalidTag", "x-amz-tagging names a tag twice")
     check_tags(tags)
     notes = Notes(type=headers.get("content-type", ""), headers=kept, meta=meta, tags=tags)
     try:
@@ -319,7 +363,9 @@ def noted(headers: Mapping[str, str]) -> Notes:
 
 def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
     """Give the headers that describe an object."""
-    guessed = mimetypes.guess_type(found.place.name.decode(errors="replace"))[0]
+    guessed, compression = mimetypes.guess_type(found.place.name.decode(errors="replace"))
+    if compression:  # the guess describes the bytes after decompression
+        guessed = _COMPRESSED.get(compression)
     headers = {
         "etag": f'"{notes.etag}"',
         "last-modified": http_date(found.attr.mtime_ns),
@@ -328,14 +374,15 @@ def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
         **{name: value for name, value in notes.headers.items() if name in KEPT},
         **{META + name: value for name, value in notes.meta.items()},
     }
-    headers |= version_header(notes)
+    headers |= version_header(notes) | lock_headers(found.attr)
     if notes.tags:
         headers["x-amz-tagging-count"] = str(len(notes.tags))
     for name, value in ask.query.items():
-        if name.startswith("response-") and ask.signed is not None:
-            header = name.removeprefix("response-")
-            if header == "content-type" or header in KEPT:
-                headers[header] = value
+        header = name.removeprefix("response-")
+        if header != name and (header == "content-type" or header in KEPT):
+            if ask.signed is None:
+                raise S3Error("InvalidRequest", f"{name} needs a signed request")
+            headers[header] = value
     return headers
 
 

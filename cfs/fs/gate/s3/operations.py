@@ -21,14 +21,18 @@ from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.fixed import WORDS as FIXED
 from cfs.fs.gate.s3.fixed import FixedAnswers
 from cfs.fs.gate.s3.form_operations import FormOperations
+from cfs.fs.gate.s3.lock_operations import LockOperations
 from cfs.fs.gate.s3.object_operations import ObjectOperations
 from cfs.fs.gate.s3.removal_operations import RemovalOperations
 from cfs.fs.gate.s3.settings_operations import SettingsOperations
+from cfs.fs.gate.s3.sharing_operations import SharingOperations
 from cfs.fs.gate.s3.upload_operations import UploadOperations
 from cfs.fs.gate.s3.version_operations import VersionOperations
 from cfs.net.http.message import Response
 
 Run = Callable[[Ask], Awaitable[Response]]
+_Row = tuple[str, str, str, str, str, Run]
+"""Method, level, word of the query, name, action if it differs from the name, handler."""
 _VERBS = {"GET": "Get", "HEAD": "Head", "PUT": "Put", "POST": "Post", "DELETE": "Delete"}
 COPIES = {"CopyObject", "UploadPartCopy"}
 WORDS = {
@@ -52,9 +56,6 @@ _NAMES = {
     ("PUT", "bucket", "abac"): "PutBucketAbac",
     ("GET", "bucket", "default-storage-class"): "GetBucketDefaultStorageClass",
     ("PUT", "bucket", "default-storage-class"): "PutBucketDefaultStorageClass",
-    ("PUT", "bucket", "object-lock"): "PutObjectLockConfiguration",
-    ("PUT", "bucket", "publicAccessBlock"): "PutPublicAccessBlock",
-    ("DELETE", "bucket", "publicAccessBlock"): "DeletePublicAccessBlock",
     ("GET", "bucket", "session"): "CreateSession",
     ("GET", "object", "annotation"): "GetObjectAnnotation",
     ("PUT", "object", "annotation"): "PutObjectAnnotation",
@@ -97,9 +98,10 @@ def table_of(
     buckets: BucketOperations, settings: SettingsOperations, objects: ObjectOperations,
     uploads: UploadOperations, fixed: FixedAnswers, versions: VersionOperations,
     forms: FormOperations, lists: AccessLists, removals: RemovalOperations,
+    sharing: SharingOperations, locks: LockOperations,
 ) -> Mapping[tuple[str, str, str], Operation]:  # fmt: skip
     """Give the table."""
-    rows: list[tuple[str, str, str, str, str, Run]] = [
+    rows: list[_Row] = [
         ("GET", "service", "", "ListBuckets", "ListAllMyBuckets", buckets.list_buckets),
         ("GET", "bucket", "", "ListObjects", "ListBucket", buckets.list_objects),
         ("GET", "bucket", "list-type", "ListObjectsV2", "ListBucket", buckets.list_objects_2),
@@ -111,10 +113,6 @@ def table_of(
         ("PUT", "bucket", "tagging", "PutBucketTagging", "", settings.put_tags),
         ("DELETE", "bucket", "tagging", "DeleteBucketTagging", "PutBucketTagging",
          settings.remove_tags),
-        ("GET", "bucket", "policy", "GetBucketPolicy", "", settings.get_policy),
-        ("GET", "bucket", "policyStatus", "GetBucketPolicyStatus", "", settings.policy_status),
-        ("PUT", "bucket", "policy", "PutBucketPolicy", "", settings.put_policy),
-        ("DELETE", "bucket", "policy", "DeleteBucketPolicy", "", settings.remove_policy),
         ("GET", "bucket", "cors", "GetBucketCors", "GetBucketCORS", settings.get_cors),
         ("PUT", "bucket", "cors", "PutBucketCors", "PutBucketCORS", settings.put_cors),
         ("DELETE", "bucket", "cors", "DeleteBucketCors", "PutBucketCORS", settings.remove_cors),
@@ -147,13 +145,45 @@ def table_of(
         ("PUT", "bucket", "versioning", "PutBucketVersioning", "", settings.put_versioning),
         ("GET", "bucket", "versions", "ListObjectVersions", "ListBucketVersions",
          versions.list_versions),
+        *_protection_rows(sharing, lists, locks),
+        *(("GET", "bucket", word, *names, fixed.get) for word, names in FIXED.items()),
+    ]  # fmt: skip
+    return {row[:3]: Operation(row[3], row[4] or row[3], row[5]) for row in rows}
+
+
+def _protection_rows(
+    sharing: SharingOperations, lists: AccessLists, locks: LockOperations
+) -> list[_Row]:
+    return [
+        ("GET", "bucket", "policy", "GetBucketPolicy", "", sharing.get_policy),
+        ("GET", "bucket", "policyStatus", "GetBucketPolicyStatus", "", sharing.policy_status),
+        ("PUT", "bucket", "policy", "PutBucketPolicy", "", sharing.put_policy),
+        ("DELETE", "bucket", "policy", "DeleteBucketPolicy", "", sharing.remove_policy),
+        ("GET", "bucket", "publicAccessBlock", "GetPublicAccessBlock",
+         "GetBucketPublicAccessBlock", sharing.get_block),
+        ("PUT", "bucket", "publicAccessBlock", "PutPublicAccessBlock",
+         "PutBucketPublicAccessBlock", sharing.put_block),
+        ("DELETE", "bucket", "publicAccessBlock", "DeletePublicAccessBlock",
+         "PutBucketPublicAccessBlock", sharing.remove_block),
+        ("GET", "bucket", "ownershipControls", "GetBucketOwnershipControls", "",
+         sharing.get_ownership),
+        ("PUT", "bucket", "ownershipControls", "PutBucketOwnershipControls", "",
+         sharing.put_ownership),
+        ("DELETE", "bucket", "ownershipControls", "DeleteBucketOwnershipControls",
+         "PutBucketOwnershipControls", sharing.remove_ownership),
         ("GET", "bucket", "acl", "GetBucketAcl", "", lists.get),
         ("GET", "object", "acl", "GetObjectAcl", "", lists.get),
         ("PUT", "bucket", "acl", "PutBucketAcl", "", lists.put),
         ("PUT", "object", "acl", "PutObjectAcl", "", lists.put),
-        *(("GET", "bucket", word, f"GetBucket{WORDS[word]}", "", fixed.get) for word in FIXED),
+        ("GET", "bucket", "object-lock", "GetObjectLockConfiguration",
+         "GetBucketObjectLockConfiguration", locks.get_configuration),
+        ("PUT", "bucket", "object-lock", "PutObjectLockConfiguration",
+         "PutBucketObjectLockConfiguration", locks.put_configuration),
+        ("GET", "object", "retention", "GetObjectRetention", "", locks.get_retention),
+        ("PUT", "object", "retention", "PutObjectRetention", "", locks.put_retention),
+        ("GET", "object", "legal-hold", "GetObjectLegalHold", "", locks.get_hold),
+        ("PUT", "object", "legal-hold", "PutObjectLegalHold", "", locks.put_hold),
     ]  # fmt: skip
-    return {row[:3]: Operation(row[3], row[4] or row[3], row[5]) for row in rows}
 
 
 def word_of(method: str, level: str, query: Mapping[str, str]) -> str:

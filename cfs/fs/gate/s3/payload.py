@@ -70,6 +70,8 @@ class Payload:
         self._chunk: Digest | None = None
         self._chunk_signature = ""
         self._first = True
+        self._announced = ""
+        """A trailer with a checksum that has not arrived yet."""
         if md5 or "content-md5" in headers:
             self.md5 = self._digest(hashlib.md5(usedforsecurity=False))
         if "content-md5" in headers:
@@ -100,6 +102,7 @@ class Payload:
         given = digests.named_in(headers)
         trailer = headers.get("x-amz-trailer", "").strip().lower()
         if trailer.startswith(digests.PREFIX):
+            self._announced = trailer
             given.append(trailer.removeprefix(digests.PREFIX))
         if len(given) > 1:
             raise S3Error("InvalidRequest", "one checksum is taken, not several")
@@ -176,6 +179,8 @@ class Payload:
         if self.length is not None and self.received != self.length:
             message = f"the body has {self.received} bytes, not {self.length}"
             raise S3Error("IncompleteBody", message)
+        if self._announced:
+            raise S3Error("IncompleteBody", f"the body lacks its trailer {self._announced}")
 
     # --- unwrapping
 
@@ -196,11 +201,11 @@ class Payload:
 
     async def _next_chunk(self) -> None:
         if not self._first:
-            if await self._line():
+            if await self._line(strict=True):
                 raise S3Error("IncompleteBody", "a chunk is longer than it says")
             self._close_chunk()
         self._first = False
-        found = _CHUNK.fullmatch(await self._line())
+        found = _CHUNK.fullmatch(await self._line(strict=True))
         if found is None or bool(found[2]) != bool(self._previous):
             raise S3Error("InvalidRequest", "a chunk does not begin with its size and signature")
         self._left = int(found[1], 16)
@@ -244,6 +249,7 @@ class Payload:
             lines.append(f"{name}:{value}\n".encode("latin-1"))
             if self.checksum is not None and name == digests.PREFIX + self.checksum[0]:
                 self._want_checksum(value)
+                self._announced = ""
         if self._previous:
             self.due.append(lambda: self._compare_trailer(lines, signature))
 
@@ -253,9 +259,12 @@ class Payload:
         if self._signed.sign("TRAILER", self._previous, digest) != said:
             raise S3Error("SignatureDoesNotMatch", "what follows the body is not as signed")
 
-    async def _line(self) -> bytes:
+    async def _line(self, *, strict: bool = False) -> bytes:
+        """Read a line; `strict`: it frames a chunk. Some SDKs end a trailer with a bare LF."""
         line = await self._body.line(LINE_BYTES_MAX)
         if line.endswith(b"\n"):
+            if strict and not line.endswith(b"\r\n"):
+                raise S3Error("InvalidRequest", "the lines around a chunk must end with CRLF")
             return line.rstrip(b"\r\n")
         if not line and not self._open:  # some leave the last one away
             return b""

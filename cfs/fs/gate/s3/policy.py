@@ -1,30 +1,45 @@
 """Bucket policies: who may do what beside, or less than, the files' own permissions.
 
-A signed request may do what its user may with the files, unless a statement denies it. A request
-that nobody signed may do what a statement allows everybody, and then as nobody: only what the
-files' modes let everybody do. Principals are users or access keys, as `cfs s3 key list` has them.
-What is not known here is refused when the policy is put, so nothing is ever ignored.
+This module parses and evaluates them; `authorization` acts on the verdict, and `policy_checks`
+refuses a new policy that cannot be evaluated. Principals are uids, user names or access keys, as
+`cfs s3 key list` shows them.
 """
 
 from __future__ import annotations
 
+import hashlib
+import re
 from collections.abc import Iterable
+from enum import IntEnum
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
 
-from cfs.core.api.s3 import Key
 from cfs.core.formats import UNREADABLE
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.policy_conditions import Condition, Values, is_like, read_conditions
-from cfs.fs.gate.s3.policy_variables import LANGUAGE, check_variables, escaped
+from cfs.fs.gate.s3.policy_variables import LANGUAGE, escaped
+from cfs.fs.gate.s3.settings import PolicyAuthor, Settings
 from cfs.fs.gate.s3.wildcards import fits
 
 ARN = "arn:aws:s3:::"
 _KNOWN = {
     "Sid", "Effect", "Principal", "Action", "Resource", "NotAction", "NotResource", "Condition",
 }  # fmt: skip
+PRINCIPAL_KINDS = ("AWS", "CanonicalUser")
+_ACCOUNT = re.compile(r"arn:aws:iam::([^:]+):root")
+
+
+class Verdict(IntEnum):
+    """What a policy says of a request, from the least access to the most."""
+
+    DENIED = 0
+    SILENT = 1
+    EVERYBODY = 2
+    """An Allow for the principal `*` matches."""
+    NAMED = 3
+    """An Allow that names the caller matches."""
 
 
 class Statement(NamedTuple):
@@ -66,14 +81,6 @@ def parse_policy(text: str, bucket: str) -> tuple[Statement, ...]:
     return tuple(_statement(one, bucket) for one in statements)
 
 
-def check_policy(text: str, bucket: str) -> None:
-    """Refuse a new policy unless all that it says is carried out. Raises MalformedPolicy."""
-    for statement in parse_policy(text, bucket):
-        compared = (said for condition in statement.conditions for said in condition.said)
-        for said in (*statement.resources, *compared):
-            check_variables(said)
-
-
 def _statement(said: Any, bucket: str) -> Statement:
     if not isinstance(said, dict):
         raise S3Error("MalformedPolicy", "a statement is a JSON object")
@@ -109,28 +116,43 @@ def _texts(said: dict[str, Any], *names: str) -> list[str]:
 
 
 def _principals(said: Any) -> tuple[str, ...]:
-    if isinstance(said, dict):
-        said = said.get("AWS")
-    texts = [said] if isinstance(said, str) else said
-    if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
+    values = [said.get(kind, []) for kind in PRINCIPAL_KINDS] if isinstance(said, dict) else [said]
+    texts = [text for one in values for text in (one if isinstance(one, list) else [one])]
+    if said == {} or not all(isinstance(text, str) for text in texts):
         raise S3Error("MalformedPolicy", 'Principal is "*" or {"AWS": [...]} with users or keys')
-    return tuple(text.rpartition("/")[2] or text for text in texts)  # arn:aws:iam::ID:user/NAME
+    return tuple(map(principal_name, texts))
+
+
+def principal_name(text: str) -> str:
+    """Return the user of `arn:aws:iam::USER:root`, `arn:aws:iam::ANY:user/USER` or `USER`."""
+    account = _ACCOUNT.fullmatch(text)
+    return account[1] if account else text.rpartition("/")[2] or text
 
 
 def judge(
-    policy: str, bucket: str, key: bytes, action: str, user: Key | None, values: Values
-) -> bool | None:
-    """Say what a policy says of a request: allowed, denied, or (None) nothing."""
-    if not policy:
-        return None
-    who = ["*"] if user is None else ["*", user.user, user.access]
+    policy: str, bucket: str, key: bytes, action: str, who: set[str], values: Values
+) -> Verdict:
+    """Evaluate a policy for a caller with the names `who`. Raises MalformedPolicy."""
     text = key.decode("utf-8", "replace")
     resource = f"{ARN}{bucket}/{text}" if key else f"{ARN}{bucket}"
     statements = parse_policy(policy, bucket)
-    fitting = [s for s in statements if s.fits(who, f"s3:{action}", resource, values)]
+    fitting = [s for s in statements if s.fits(("*", *who), f"s3:{action}", resource, values)]
     if any(not statement.allows for statement in fitting):
-        return False
-    return True if fitting else None
+        return Verdict.DENIED
+    if any(who.intersection(statement.principals) - {"*"} for statement in fitting):
+        return Verdict.NAMED
+    return Verdict.EVERYBODY if fitting else Verdict.SILENT
+
+
+def signed(policy: str, uid: int) -> PolicyAuthor:
+    """Return the record that makes a user the author of a policy."""
+    return PolicyAuthor(uid=uid, sha256=hashlib.sha256(policy.encode()).hexdigest())
+
+
+def author_of(settings: Settings) -> int | None:
+    """Return the uid of the policy's author; None if an older release has set the policy."""
+    author = settings.author
+    return author.uid if author and author == signed(settings.policy, author.uid) else None
 
 
 def is_public(policy: str, bucket: str) -> bool:

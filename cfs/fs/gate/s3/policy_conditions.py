@@ -10,6 +10,7 @@ not known here are refused when a policy is put, so none is ever ignored.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
@@ -18,6 +19,7 @@ from urllib.parse import unquote
 
 from cfs.fs.gate.s3.ask import Ask
 from cfs.fs.gate.s3.errors import S3Error
+from cfs.fs.gate.s3.members import APPLIED
 from cfs.fs.gate.s3.policy_variables import USER, fill, literal
 from cfs.fs.gate.s3.wildcards import fits
 
@@ -42,8 +44,10 @@ _PREFIX_MIN = {4: 8, 6: 32}
 
 def value_of(ask: Ask, name: str) -> str | None:
     """Give what a request has by the name of a condition's key, in small letters."""
-    if name in _QUERY:
-        return ask.query.get(_QUERY[name])
+    if name == "s3:versionid":
+        return ask.query.get("versionId") or None
+    if name in _QUERY:  # a parameter that the operation does not apply must not meet a condition
+        return ask.query.get(_QUERY[name]) if _QUERY[name] in APPLIED[ask.operation] else None
     if name == "aws:securetransport":
         return str(ask.request.secure).lower()
     if name == "aws:sourceip":
@@ -99,6 +103,10 @@ _NEGATED = {
     "stringnotequals": "stringequals", "stringnotequalsignorecase": "stringequalsignorecase",
     "stringnotlike": "stringlike", "notipaddress": "ipaddress", "numericnotequals": "numericequals",
 }  # fmt: skip
+_KEY_OF_KIND = {
+    "bool": "aws:securetransport", "ipaddress": "aws:sourceip", "numeric": "s3:max-keys",
+}  # fmt: skip
+"""The one key that has a value of each type other than text."""
 
 
 class Condition(NamedTuple):
@@ -110,12 +118,33 @@ class Condition(NamedTuple):
     """None: `said` is whether the request has nothing by that name."""
     negated: bool
     if_exists: bool
+    operator: str
+    """In small letters, without its negation and `IfExists`."""
+
+    def check(self) -> None:
+        """Refuse a comparison that no request could meet. Raises MalformedPolicy."""
+        kind = "numeric" if self.operator.startswith("numeric") else self.operator
+        if _KEY_OF_KIND.get(kind, self.key) != self.key:
+            problem = f"{self.operator} compares only {_KEY_OF_KIND[kind]}"
+        elif self.key.startswith("s3:x-amz-grant-") and self.key[3:] not in APPLIED["PutObjectAcl"]:
+            problem = "there is no such header"
+        elif not self.said:
+            problem = "it needs at least one value"
+        elif kind in {"bool", "null"} and not {s.lower() for s in self.said} <= {"true", "false"}:
+            problem = "its value is true or false"
+        elif kind == "numeric" and not all(map(_is_number, self.said)):
+            problem = "its value is a number"
+        elif self.key == "aws:sourceip" and kind != "ipaddress" and "/" in "".join(self.said):
+            problem = "networks are compared by IpAddress and NotIpAddress"
+        else:
+            return
+        raise S3Error("MalformedPolicy", f"the condition on {self.key} cannot hold: {problem}")
 
     def holds(self, values: Values) -> bool:
         """Tell whether it is so of a request."""
         has = values(self.key)
         if self.compare is None:
-            return str(has is None).lower() in self.said
+            return str(has is None).lower() in map(str.lower, self.said)
         if has is None:
             return self.if_exists or self.negated
         quote = literal if self.compare is _fits_filled else str
@@ -156,7 +185,7 @@ def _condition(operator: str, key: str, value: Any) -> Condition:
     if plain == "ipaddress":
         for text in texts:
             _check_network(text)
-    return Condition(key, texts, _OPERATORS.get(plain), name in _NEGATED, if_exists)
+    return Condition(key, texts, _OPERATORS.get(plain), name in _NEGATED, if_exists, plain)
 
 
 def _text(value: Any) -> str:
@@ -165,6 +194,13 @@ def _text(value: Any) -> str:
     if isinstance(value, str | int | float):
         return str(value)
     raise S3Error("MalformedPolicy", "a condition compares with texts, numbers, true or false")
+
+
+def _is_number(text: str) -> bool:
+    try:
+        return math.isfinite(float(text))
+    except ValueError:
+        return False
 
 
 def _check_network(text: str) -> None:

@@ -11,7 +11,9 @@ from cfs.net.http.message import Request
 _MOVED = re.compile(
     r"x-amz-(copy-source(-[a-z-]+)?|[a-z]+-directive|tagging|if-match-[a-z-]+|write-offset-bytes"
     r"|object-lock-[a-z-]+|server-side-encryption(-[a-z-]+)?|website-redirect-location"
-    r"|checksum-(algorithm|mode|type)|mp-object-size|object-attributes)"
+    r"|checksum-(algorithm|mode|type)|mp-object-size|object-attributes|acl|grant-[a-z-]+"
+    r"|storage-class|(source-)?expected-bucket-owner|bypass-governance-retention|mfa"
+    r"|object-ownership|bucket-object-lock-[a-z]+|max-parts|part-number-marker)"
 )
 """Those that say what is to be done. Not among them are the checksums of the body: the SDK for
 JavaScript signs that of an empty one. Metadata are text, not bytes: see `object_operations.told`.

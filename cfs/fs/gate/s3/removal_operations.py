@@ -7,14 +7,16 @@ from functools import partial
 from typing import NamedTuple
 
 from cfs.core.errors import CfsError
+from cfs.fs.gate.s3.admitted import Admitted
 from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, Ask, key_of, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations
 from cfs.fs.gate.s3.conditions import check_removal
 from cfs.fs.gate.s3.documents import Content, parse
 from cfs.fs.gate.s3.errors import S3Error, translated
+from cfs.fs.gate.s3.lock_operations import LockOperations
 from cfs.fs.gate.s3.notes import read_notes, size_of
 from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.tree import Bucket, Found, Tree
+from cfs.fs.gate.s3.tree import Found, Tree
 from cfs.fs.gate.s3.versions import Versions
 from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
@@ -37,7 +39,10 @@ class Wanted(NamedTuple):
 class RemovalOperations:
     """Carries them out."""
 
-    def __init__(self, buckets: BucketOperations, tree: Tree, versions: Versions) -> None:
+    def __init__(
+        self, buckets: BucketOperations, tree: Tree, versions: Versions, locks: LockOperations
+    ) -> None:
+        self._locks = locks
         self._buckets = buckets
         self._tree = tree
         self._versions = versions
@@ -50,7 +55,7 @@ class RemovalOperations:
             for name in ("if-match", "x-amz-if-match-last-modified-time", "x-amz-if-match-size")
         )
         headers = await self._removed(
-            bucket, Wanted(ask.key, ask.query.get("versionId", ""), *match)
+            ask, bucket, Wanted(ask.key, ask.query.get("versionId", ""), *match)
         )
         await self._tree.files.sync_names()
         return Response(status=204, headers=headers)
@@ -73,7 +78,7 @@ class RemovalOperations:
             alone = replace(ask, key=one.key, query={"versionId": one.version})
             try:
                 bucket = await self._buckets.open(alone, writes=True)  # policies speak of keys
-                ends[one] = await self._removed(bucket, one)
+                ends[one] = await self._removed(alone, bucket, one)
             except CfsError as error:
                 ends[one] = translated(error)
 
@@ -84,14 +89,15 @@ class RemovalOperations:
         told = [end for end in told if end[0] == "Error" or not quiet]
         return xml("DeleteResult", told)
 
-    async def _removed(self, bucket: Bucket, wanted: Wanted) -> dict[str, str]:
+    async def _removed(self, ask: Ask, bucket: Admitted, wanted: Wanted) -> dict[str, str]:
         """Remove an object or a version of it; give the headers that tell what that left."""
         key, version, *match = wanted
         condition = partial(self._check, wanted) if any(match) else None
         if version and condition is not None:
             await self._versions.locate(bucket, key, version)
         if version:
-            marker = await self._versions.remove_version(bucket, key, version, condition)
+            unlocked = partial(self._locks.before_removal, ask, bucket, condition)
+            marker = await self._versions.remove_version(bucket, key, version, unlocked)
             told = {"x-amz-version-id": version}
         else:
             left = await self._versions.remove(bucket, key, condition)

@@ -45,6 +45,8 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     tags: dict[str, str] = {}
     larger: int = 0
     """Objects of more bytes only."""
+    not_empty: bool = False
+    """Objects of more than 0 bytes only, which `larger` cannot say."""
     smaller: int = 0
     """Objects of fewer bytes only; 0: of any size."""
     days: int = 0
@@ -65,6 +67,31 @@ class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The user who set it, and as whom it is applied; None in what earlier releases wrote."""
 
 
+class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True):
+    """The user who set a policy; the digest keeps it from counting for another policy."""
+
+    uid: int
+    sha256: str
+
+
+class PublicAccessBlock(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The four switches of S3's public access block."""
+
+    configured: bool = False
+    block_acls: bool = False
+    ignore_acls: bool = False
+    block_policy: bool = False
+    restrict: bool = False
+
+
+class LockConfiguration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Object Lock is enabled; with a `mode`, new objects are retained for `days` or `years`."""
+
+    mode: str = ""
+    days: int = 0
+    years: int = 0
+
+
 class Settings(msgspec.Struct, kw_only=True):
     """All of it; what is empty was not said."""
 
@@ -72,6 +99,12 @@ class Settings(msgspec.Struct, kw_only=True):
     expiry: list[ExpiryRule] = []
     policy: str = ""
     """As it was sent."""
+    author: PolicyAuthor | None = None
+    block: PublicAccessBlock = PublicAccessBlock()
+    ownership: str = ""
+    """Of new objects, as S3 names it."""
+    region: str = ""
+    lock: LockConfiguration | None = None
     tags: dict[str, str] = {}
     versioning: str = ""
     """`Enabled`, `Suspended`, or nothing: never asked for."""

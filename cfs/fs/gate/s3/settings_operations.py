@@ -6,22 +6,19 @@ from collections.abc import Callable
 from typing import Any
 
 from cfs.fs.client.files import Files
-from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, Ask, xml
+from cfs.fs.gate.s3.ask import Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations
 from cfs.fs.gate.s3.documents import Content, Tree, parse
 from cfs.fs.gate.s3.errors import S3Error
 from cfs.fs.gate.s3.lifecycle import read_rules, rule_elements
-from cfs.fs.gate.s3.payload import Payload
-from cfs.fs.gate.s3.policy import check_policy, is_public
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.settings import (
     CorsRule,
     Settings,
-    check_size,
     show_settings,
     write_setting,
 )
-from cfs.fs.gate.s3.tagging import read_tags, tag_elements
+from cfs.fs.gate.s3.tagging import BUCKET_TAGS_MAX, read_tags, tag_elements
 from cfs.fs.gate.s3.versions import ENABLED, SUSPENDED
 from cfs.net.http.message import Response
 
@@ -45,7 +42,7 @@ class SettingsOperations:
         return Response(status=200 if ask.request.method == "PUT" else 204)
 
     async def _body(self, ask: Ask) -> bytes:
-        return await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
+        return await self._buckets.body(ask)
 
     # --- versions
 
@@ -57,11 +54,13 @@ class SettingsOperations:
     async def put_versioning(self, ask: Ask) -> Response:
         """`PutBucketVersioning`."""
         said = parse(await self._body(ask), "VersioningConfiguration")
-        if said.get("MfaDelete", "").strip() == ENABLED:
+        if said.get("MfaDelete", "").strip() not in {"", "Disabled"}:
             raise S3Error("NotImplemented", "there is no MFA delete here")
         status = said.get("Status").strip()
         if status not in {ENABLED, SUSPENDED}:
             raise S3Error("MalformedXML", f"Status is {ENABLED} or {SUSPENDED}")
+        if status != ENABLED and (await self._buckets.open(ask, writes=True)).settings.lock:
+            raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
         return await self._change(ask, versioning=status)
 
     # --- tags
@@ -75,42 +74,13 @@ class SettingsOperations:
 
     async def put_tags(self, ask: Ask) -> Response:
         """`PutBucketTagging`."""
-        answer = await self._change(ask, tags=read_tags(await self._body(ask), most=50))
+        answer = await self._change(ask, tags=read_tags(await self._body(ask), BUCKET_TAGS_MAX))
         answer.status = 204
         return answer
 
     async def remove_tags(self, ask: Ask) -> Response:
         """`DeleteBucketTagging`."""
         return await self._change(ask, tags={})
-
-    # --- policy
-
-    async def get_policy(self, ask: Ask) -> Response:
-        """`GetBucketPolicy`."""
-        policy = (await self._read(ask)).policy
-        if not policy:
-            raise S3Error("NoSuchBucketPolicy", "the bucket has no policy")
-        return Response(headers={"content-type": "application/json"}, body=policy.encode())
-
-    async def policy_status(self, ask: Ask) -> Response:
-        """`GetBucketPolicyStatus`."""
-        policy = (await self._read(ask)).policy
-        shown = any(one.name == ask.bucket and one.public for one in ask.access.buckets)
-        return xml("PolicyStatus", [("IsPublic", shown or is_public(policy, ask.bucket))])
-
-    async def put_policy(self, ask: Ask) -> Response:
-        """`PutBucketPolicy`."""
-        body = await self._body(ask)
-        check_size(body)  # first: a policy that was read stays in memory, whoever sent it
-        text = body.decode("utf-8", "replace")
-        check_policy(text, ask.bucket)
-        answer = await self._change(ask, policy=text)
-        answer.status = 204
-        return answer
-
-    async def remove_policy(self, ask: Ask) -> Response:
-        """`DeleteBucketPolicy`."""
-        return await self._change(ask, policy="")
 
     # --- pages of other sites
 
@@ -166,6 +136,8 @@ def _cors_rule(tree: Tree) -> CorsRule:
     )
     if not rule.origins or not rule.methods:
         raise S3Error("MalformedXML", "a rule has an AllowedOrigin and an AllowedMethod")
+    if tree.all("MaxAgeSeconds") and rule.max_age_s is None:
+        raise S3Error("MalformedXML", "MaxAgeSeconds is a number from 0 on")
     wrong = next((m for m in rule.methods if m not in {"GET", "PUT", "POST", "DELETE", "HEAD"}), "")
     if wrong:
         raise S3Error("InvalidRequest", f"{wrong} cannot be an AllowedMethod")

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cfs.fs.gate.s3.documents import Content, parse
+from cfs.fs.gate.s3.documents import Content, Tree, parse
 from cfs.fs.gate.s3.errors import S3Error
 
 TAGS_MAX = 10
 """Of an object."""
+BUCKET_TAGS_MAX = 50
 
 
 def check_tags(tags: Mapping[str, str], most: int = TAGS_MAX) -> None:
@@ -25,7 +26,12 @@ def read_tags(body: bytes, most: int = TAGS_MAX) -> dict[str, str]:
     sets = parse(body, "Tagging").all("TagSet")
     if len(sets) != 1:
         raise S3Error("MalformedXML", "<Tagging> has one <TagSet>")
-    said = [(tag.get("Key"), tag.get("Value")) for tag in sets[0].all("Tag")]
+    return tags_in(sets[0], most)
+
+
+def tags_in(element: Tree, most: int) -> dict[str, str]:
+    """Read the `Tag` children of an element. Raises S3Error."""
+    said = [(tag.get("Key"), tag.get("Value")) for tag in element.all("Tag")]
     tags = dict(said)
     if len(tags) < len(said):
         raise S3Error("InvalidTag", "two tags have one name")

@@ -63,6 +63,8 @@ class Goal(NamedTuple):
     """Removes what `find` has made, if no object came."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
     """Changes the new file after `inheritance`, before it has its name; also gets the old one."""
+    finish: Callable[[Attr], Awaitable[None]] | None = None
+    """Locks the file once it is durable under its name."""
 
 
 class Found(NamedTuple):

@@ -8,7 +8,7 @@ from urllib.parse import quote
 from cfs.core.errors import FsError
 from cfs.fs.gate.s3 import digests
 from cfs.fs.gate.s3.answers import slow_answer
-from cfs.fs.gate.s3.ask import DOCUMENT_BYTES_MAX, XML, Ask, xml
+from cfs.fs.gate.s3.ask import XML, Ask, xml
 from cfs.fs.gate.s3.bucket_operations import BucketOperations, encoding_of, folding
 from cfs.fs.gate.s3.checksum_join import joined_etag
 from cfs.fs.gate.s3.conditions import xml_date
@@ -21,9 +21,7 @@ from cfs.fs.gate.s3.object_operations import (
     checksum_elements,
     checksum_headers,
     copy_span,
-    noted,
     sum_elements,
-    told,
     version_header,
 )
 from cfs.fs.gate.s3.payload import Payload
@@ -31,6 +29,8 @@ from cfs.fs.gate.s3.reading import Span, exact_range
 from cfs.fs.gate.s3.scalars import read_decimal
 from cfs.fs.gate.s3.tree import Bucket
 from cfs.fs.gate.s3.uploads import Upload, Uploads, Wanted, record_of
+from cfs.fs.gate.s3.users import uid_of
+from cfs.fs.gate.s3.whole_checksums import check_parts, check_whole
 from cfs.fs.gate.s3.writing import Writer
 from cfs.net.http.message import Response
 
@@ -52,7 +52,8 @@ class UploadOperations:
     async def begin(self, ask: Ask) -> Response:
         """`CreateMultipartUpload`."""
         bucket = await self._buckets.open(ask, writes=True)
-        record = record_of(ask.key, _name(ask), noted(told(ask)), ask.headers)
+        notes = self._objects.upload_notes(ask, bucket)
+        record = record_of(ask.key, _name(ask), notes, ask.headers)
         upload = await self._uploads.begin(bucket, ask.key, record)
         said: list[tuple[str, Content]] = [
             ("Bucket", ask.bucket), ("Key", _text(ask.key)), ("UploadId", upload),
@@ -78,7 +79,7 @@ class UploadOperations:
 
     async def copy_part(self, ask: Ask) -> Response:
         """`UploadPartCopy`: the part refers to the bytes of the source."""
-        found, notes, _ = await self._objects.source(ask)
+        found, notes, source = await self._objects.source(ask)
         bucket, upload = await self._open(ask)
         size = size_of(found.attr)
         wish = ask.headers.get("x-amz-copy-source-range")
@@ -86,7 +87,7 @@ class UploadOperations:
         etag = f"{notes.etag.replace('-', '')}-{span.start}-{span.stop}"
 
         async def fill(handle: int) -> Notes:
-            await copy_span(self._objects.files, found, bucket, handle, 0, span)
+            await copy_span(self._objects.files, found, source.bucket, handle, 0, span)
             return Notes(etag=etag)
 
         goal = self._uploads.goal(bucket, upload, ask.number("partNumber", 0, PARTS_MAX + 1))
@@ -96,7 +97,7 @@ class UploadOperations:
 
     async def complete(self, ask: Ask) -> Response:
         """`CompleteMultipartUpload`; asked again after it was done, it is done."""
-        body = await Payload(ask.request, ask.signed, summed=False).read(DOCUMENT_BYTES_MAX)
+        body = await self._buckets.body(ask, summed=False)
         wanted = [_wanted(one) for one in parse(body, "CompleteMultipartUpload").all("Part")]
         bucket = await self._buckets.open(ask, writes=True)
         try:
@@ -104,6 +105,9 @@ class UploadOperations:
             expected = ask.headers.get(digests.PREFIX + upload.record.algorithm, "")
             join = await self._uploads.plan(bucket, upload, wanted, expected)
             _check_size(ask, sum(join.notes.parts))
+            check_parts((one.checksum for one in wanted), (part.notes for part in join.parts))
+            check_whole(ask.headers, join.notes)
+            join = join._replace(goal=self._objects.upload_goal(ask, bucket, join.notes, join.goal))
         except (FsError, S3Error) as error:
             notes = await self._done_before(bucket, ask, wanted, error)
             return Response(headers=XML | version_header(notes), body=_completed(ask, notes))
@@ -220,7 +224,9 @@ class UploadOperations:
         """Find the upload that a request adds to or completes. Raises AccessDenied."""
         await self._objects.tree.check_writable(bucket, ask.key)
         upload = await self._uploads.find(bucket, ask.query["uploadId"], ask.key)
-        if not upload.is_of(bucket.visitor, _name(ask)):
+        sponsored = ask.user is None or ask.user.uid != bucket.visitor.uid
+        foreign = sponsored and upload.record.user != _name(ask)
+        if foreign or not upload.is_of(bucket.visitor, _name(ask)):
             raise S3Error("AccessDenied", f"upload {upload.id} was begun by another user")
         return upload
 
@@ -287,8 +293,8 @@ def _wanted(part: Tree) -> Wanted:
 
 def _people(ask: Ask, upload: Upload) -> list[tuple[str, Content]]:
     who: Content = [("ID", upload.record.user), ("DisplayName", upload.record.user)]
-    if ask.user is not None and ask.user.user == upload.record.user:
-        who = ask.person(ask.user.uid)
+    if (uid := uid_of(upload.record.user, ask.access)) is not None:
+        who = ask.person(uid)
     return [("Initiator", who), ("Owner", who)]
 
 

@@ -257,19 +257,22 @@ class Uploads:
 
         async with self._alone(join.upload):
             upload = await self.find(bucket, join.upload.id)
-            if await self._is_stored(bucket, upload):  # by a gateway that died before it was done
+            if attr := await self._stored(bucket, upload):  # by a gateway that then died
+                if join.goal.finish is not None:
+                    await join.goal.finish(attr)
                 raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
             async with self._counted_once(join.parts):
                 stored = await self._writer.put_filled(join.goal, fill, conditions)
             await self.remove(upload)
         return stored
 
-    async def _is_stored(self, bucket: Bucket, upload: Upload) -> bool:
+    async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
+        """Return the object that an upload has become already, if any."""
         found = await self._tree.look(bucket, upload.key)
         with unless(errno.ENOENT):
-            if found is not None:
-                return (await read_notes(self._files, found.attr)).upload == upload.id
-        return False
+            if found and (await read_notes(self._files, found.attr)).upload == upload.id:
+                return found.attr
+        return None
 
     @asynccontextmanager
     async def _alone(self, upload: Upload) -> AsyncIterator[None]:

@@ -99,7 +99,10 @@ class Writer:
                 if there is None and spot.occupied:
                     continue
                 with suppress(_Moved):
-                    return await store(spot, there)
+                    stored = await store(spot, there)
+                    if goal.finish is not None:
+                        await goal.finish(stored.attr)
+                    return stored
             raise busy()
 
     async def _put_bytes(

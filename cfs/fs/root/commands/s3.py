@@ -2,6 +2,9 @@
 
 The table (`cfs.core.api.s3.Access`) is one secret of the root group, wrapped under the master key:
 a msgpack array [1, keys, buckets]. Only the leader changes it, one change at a time.
+
+`Access.private` is a secret of its own, one byte, so that a leader of an older release keeps it
+when it rewrites the table. New clusters are created with it; without it buckets are not private.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from cfs.fs.root.replica import RootReplica
 from cfs.net.ports import Entropy, WallClock
 
 SECRET = "s3"  # noqa: S105 - a name
+SECRET_PRIVATE = "s3-private"  # noqa: S105 - a name
 KEYS_MAX = 1000
 """The table travels whole: some 200 bytes a key."""
 BUCKETS_MAX = 1000
@@ -53,6 +57,8 @@ class S3Commands:
             admin.S3BucketSet: self._set_bucket,
             admin.S3BucketRemove: self._remove_bucket,
             admin.S3BucketList: self._list_buckets,
+            admin.S3DefaultsShow: self._show_defaults,
+            admin.S3DefaultsSet: self._set_defaults,
         }
 
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
@@ -146,6 +152,13 @@ class S3Commands:
             )
         )
 
+    async def _show_defaults(self, _request: admin.S3DefaultsShow, _by: str) -> admin.S3Defaults:
+        return admin.S3Defaults(private=_is_private(self._vault, await self._replica.read()))
+
+    async def _set_defaults(self, request: admin.S3DefaultsSet, _by: str) -> admin.S3Defaults:
+        await self._change(lambda access: msgspec.structs.replace(access, private=request.private))
+        return admin.S3Defaults(private=request.private)
+
     async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
         """Replace the table. Raises NotFound with `missing` when there is nothing to change."""
         async with self._changing, self._vault.changing:
@@ -172,6 +185,21 @@ async def write_access(vault: Vault, replica: RootReplica, access: Access) -> No
     """Keep the table; durable on return."""
     packed = msgspec.msgpack.encode([FORMAT, access.keys, access.buckets])
     await replica.propose(commands.PutSecret(name=SECRET, blob=vault.wrap_named(SECRET, packed)))
+    if access.private != _is_private(vault, replica.state):
+        blob = wrap_private(vault, private=access.private)
+        await replica.propose(commands.PutSecret(name=SECRET_PRIVATE, blob=blob))
+
+
+def wrap_private(vault: Vault, *, private: bool) -> bytes:
+    """Return the secret that says whether new buckets are private."""
+    return vault.wrap_named(SECRET_PRIVATE, bytes([private]))
+
+
+def _is_private(vault: Vault, state: Reader) -> bool:
+    try:
+        return vault.open_named(state, SECRET_PRIVATE) != b"\0"
+    except NotFound:
+        return False
 
 
 def read_access(vault: Vault, state: Reader) -> Access:
@@ -179,11 +207,11 @@ def read_access(vault: Vault, state: Reader) -> Access:
     try:
         packed = vault.open_named(state, SECRET)
     except NotFound:
-        return Access()
+        return Access(private=_is_private(vault, state))
     version, *fields = msgspec.msgpack.decode(packed)
     if version != FORMAT:
         raise _FORMAT.later(version)
-    return msgspec.convert(fields, Access)
+    return msgspec.convert([*fields[:2], _is_private(vault, state)], Access)
 
 
 def check_bucket_name(name: str) -> str:

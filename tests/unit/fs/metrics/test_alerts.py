@@ -20,6 +20,7 @@ SERIES = {
     "CfsNoLeader": 'up{job="cfs"} 1+0',
     "CfsFilesWait": 'cfs_client_silent_seconds{job="cfs", instance="a"} 20+60',
     "CfsChangesLost": 'cfs_client_lost_files{job="cfs", instance="a"} 3+0',
+    "CfsS3Errors": 'cfs_s3_errors_total{job="cfs", instance="a", status="500"} 0+1',
     "CfsNodeDown": 'cfs_cluster_node{job="cfs", name="s1", role="storage", state="down"} 1+0',
     "CfsReadsRefused": 'cfs_storage_refused_reads_total{job="cfs", instance="a"} 7+1',
 }

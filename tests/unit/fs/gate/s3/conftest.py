@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.fs.gate.s3.served import NUMBERS, serve
+from tests.unit.fs.gate.s3.users import serve_users
 
 
 @pytest.fixture(scope="session")
@@ -14,6 +15,12 @@ def served(request):
 @pytest.fixture(scope="session")
 def s3(served):
     return served.client()
+
+
+@pytest.fixture(scope="session")
+def users():
+    with serve_users() as found:
+        yield found
 
 
 @pytest.fixture

@@ -47,8 +47,9 @@ BOTH_LAYOUTS = pytest.mark.parametrize(
 class Served:
     """The gateway, and a second client of the same files, as a mount has it."""
 
-    def __init__(self, level: int) -> None:
+    def __init__(self, level: int, table: Access | None = None) -> None:
         self.level = level
+        self._table = table
         self.world: World
         self.port = 0
         self.files: Files
@@ -103,13 +104,13 @@ class Served:
             nursery.cancel_scope.cancel()
 
     async def _access(self) -> Access:
-        return Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
+        return self._table or Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
 
 
 @contextlib.contextmanager
-def serve(level: int = 1) -> Iterator[Served]:
+def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
     connection._LOG = mock.Mock()  # another thread's lines would land between those of pytest
-    served = Served(level)
+    served = Served(level, table)
     served._thread.start()
     assert served._ready.wait(20)
     yield served

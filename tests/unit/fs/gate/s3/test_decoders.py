@@ -457,7 +457,8 @@ def test_policies(client: Client) -> None:
     ids=["deep", "digits", "surrogate", "long"],
 )
 def test_odd_policies(client: Client, body: bytes, code: str) -> None:
-    assert client.ask("PUT", "?policy", body=body, signs=False).code == code
+    assert client.ask("PUT", "?policy", body=body).code == code
+    assert client.ask("PUT", "?policy", body=body, signs=False).code == "AccessDenied"
 
 
 # --- forms

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import pytest
 import trio
 
 from cfs.fs.gate.s3.measured import METHODS, Meter
@@ -19,3 +20,14 @@ def test_requests_are_counted_by_method_and_errors_by_status():
     counts = {method: sum(took.counts) for method, took in meter.requests.items()}
     assert counts == {**dict.fromkeys(METHODS, 0), "GET": 2, "PUT": 1, "others": 2}
     assert meter.errors == {404: 2}
+
+
+def test_an_exception_counts_as_a_server_error() -> None:
+    meter = Meter()
+
+    async def answer(_request):
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        trio.run(meter.wrap(answer), SimpleNamespace(method="GET"))
+    assert (meter.errors, sum(meter.requests["GET"].counts)) == ({500: 1}, 1)

@@ -1,0 +1,56 @@
+"""The actions of bucket policies, without their `s3:`, grouped by the access that each needs."""
+
+from __future__ import annotations
+
+LISTINGS = frozenset({
+    "ListBucket", "ListBucketVersions", "ListBucketMultipartUploads", "GetBucketLocation",
+})  # fmt: skip
+"""Need read and search permission on the bucket's directory."""
+READS = frozenset({
+    "GetObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl", "GetObjectRetention",
+    "GetObjectLegalHold",
+})  # fmt: skip
+"""Need read permission on the object's file."""
+TAGGINGS = frozenset({"PutObjectTagging", "DeleteObjectTagging"})
+"""Need write permission on the object's file."""
+OWNED = frozenset({"PutObjectAcl", "PutObjectRetention", "PutObjectLegalHold"})
+"""Are for the object's owner."""
+WRITES = frozenset({
+    "PutObject", "DeleteObject", "AbortMultipartUpload", "ListMultipartUploadParts",
+})  # fmt: skip
+"""Need write permission on the directory of the key."""
+BYPASS = "BypassGovernanceRetention"
+ON_POLICY = frozenset({"GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"})
+ADMINISTRATIVE = frozenset({
+    "PutBucketPolicy", "DeleteBucketPolicy", "PutBucketPublicAccessBlock",
+    "PutBucketOwnershipControls", "PutBucketObjectLockConfiguration", BYPASS,
+})  # fmt: skip
+"""Change who has access or weaken a protection: not for keys that are limited to some buckets."""
+
+_VERSIONED = (
+    "GetObject", "GetObjectAcl", "GetObjectAttributes", "GetObjectTagging", "PutObjectAcl",
+    "PutObjectTagging", "DeleteObject", "DeleteObjectTagging",
+)  # fmt: skip
+OF_VERSION = {action: action.replace("Object", "ObjectVersion") for action in _VERSIONED}
+"""The action that takes the place of another when a request names a version."""
+
+ON_OBJECTS = frozenset({
+    *READS, *TAGGINGS, *OWNED, *WRITES, *OF_VERSION.values(), BYPASS, "RestoreObject",
+    "GetObjectTorrent", "GetObjectVersionTorrent", "GetObjectVersionForReplication",
+    "ReplicateObject", "ReplicateDelete", "ReplicateTags", "ObjectOwnerOverrideToBucketOwner",
+})  # fmt: skip
+"""All actions on objects, including those of operations that the gateway refuses anyway."""
+
+_CONFIGURATIONS = (
+    "BucketAcl", "BucketCORS", "BucketLogging", "BucketNotification", "BucketOwnershipControls",
+    "BucketObjectLockConfiguration", "BucketPolicy", "BucketPublicAccessBlock", "BucketTagging",
+    "BucketRequestPayment", "BucketVersioning", "BucketWebsite", "AccelerateConfiguration",
+    "AnalyticsConfiguration", "EncryptionConfiguration", "IntelligentTieringConfiguration",
+    "InventoryConfiguration", "LifecycleConfiguration", "MetricsConfiguration",
+    "ReplicationConfiguration",
+)  # fmt: skip
+ON_BUCKETS = frozenset({
+    *LISTINGS, *(verb + name for verb in ("Get", "Put") for name in _CONFIGURATIONS),
+    "DeleteBucket", "DeleteBucketPolicy", "DeleteBucketWebsite", "GetBucketPolicyStatus",
+})  # fmt: skip
+"""All actions on a bucket itself, likewise."""

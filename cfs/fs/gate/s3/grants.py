@@ -1,0 +1,133 @@
+"""S3 ACLs as modes and POSIX ACLs, so that a mount enforces what S3 has granted.
+
+    grant                    bucket's directory   object's file
+    READ                     r-x                  r--
+    WRITE                    -wx                  -w-
+    FULL_CONTROL             rwx                  rw-
+    AllUsers, Authenticated  the bits of group and others
+    a user                   a named entry of the POSIX ACL
+
+The owner always keeps full access. POSIX cannot say "without a key", READ_ACP or WRITE_ACP, so the
+grants are also recorded, with the permissions that they produced:
+
+    trusted.s3.acl    JSON: {"mode": nine bits, "acl": `Attr.acl`, "grants": [`Grant`, ...]}
+
+The record counts only while the inode still has those permissions: `chmod` and `setfacl` override
+it. Only root can set it on a mount.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import msgspec
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.formats import UNREADABLE
+from cfs.core.meta import acl as posix
+from cfs.core.meta.access import READ as R
+from cfs.core.meta.access import SEARCH as X
+from cfs.core.meta.access import WRITE as W
+from cfs.fs.client.files import Files
+
+XATTR = b"trusted.s3.acl"
+READ, WRITE, READ_ACP, WRITE_ACP, FULL = "READ", "WRITE", "READ_ACP", "WRITE_ACP", "FULL_CONTROL"
+BITS = {READ: R, WRITE: W, READ_ACP: 0, WRITE_ACP: 0, FULL: R | W}
+OWNER = "owner"
+ALL_USERS = "http://acs.amazonaws.com/groups/global/AllUsers"
+AUTHENTICATED = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"
+GROUPS = (ALL_USERS, AUTHENTICATED)
+TRIES = 4
+"""Rounds in which two requests that set one ACL may undo half of each other's work."""
+
+
+class Grant(NamedTuple):
+    """One permission for `OWNER`, one of `GROUPS`, or a uid in decimal."""
+
+    grantee: str
+    permission: str
+
+
+Grants = tuple[Grant, ...]
+PRIVATE: Grants = (Grant(OWNER, FULL),)
+
+
+class _Record(msgspec.Struct, frozen=True, kw_only=True):
+    mode: int
+    acl: bytes = b""
+    grants: Grants
+
+
+_DECODER = msgspec.json.Decoder(_Record)
+
+
+def is_public(grants: Iterable[Grant]) -> bool:
+    """Tell whether a grant is for one of the two groups."""
+    return any(grant.grantee in GROUPS for grant in grants)
+
+
+def allows(grants: Iterable[Grant], uid: int | None, permission: str) -> bool:
+    """Tell whether the grants give a permission to a user; None is an anonymous caller."""
+    names = {ALL_USERS} if uid is None else {*GROUPS, str(uid)}
+    return any(one.grantee in names and one.permission in {permission, FULL} for one in grants)
+
+
+async def recorded(files: Files, attr: Attr) -> Grants | None:
+    """Return the grants set through S3; None if there are none, or a mount has overridden them."""
+    value = await files.find_xattr(attr.ino, XATTR)
+    try:
+        record = None if value is None else _DECODER.decode(value)
+    except UNREADABLE:
+        return None
+    if record is None or (record.mode, record.acl) != (attr.mode & 0o777, attr.acl):
+        return None
+    return record.grants
+
+
+async def effective(files: Files, attr: Attr) -> Grants:
+    """Return the recorded grants, or else the closest description of the POSIX permissions."""
+    grants = await recorded(files, attr)
+    if grants is not None:
+        return grants
+    acl = posix.of_mode(attr.mode, attr.acl)
+    entries = [(str(uid), bits & (acl.mask or 0)) for uid, bits in acl.users]
+    return PRIVATE + tuple(
+        Grant(grantee, permission)
+        for grantee, bits in [(AUTHENTICATED, acl.other), *entries]
+        for permission in (READ, WRITE)
+        if bits & BITS[permission]
+    )
+
+
+async def apply(files: Files, attr: Attr, grants: Grants, caller: Caller | None) -> bool:
+    """Replace an inode's permissions; not yet durable on return. Raises EPERM unless the owner's.
+
+    Returns False if other requests kept changing them meanwhile.
+    """
+    acl = _to_posix(grants, is_directory=stat.S_ISDIR(attr.mode))
+    record = _Record(mode=acl.bits, acl=posix.beside_mode(acl), grants=grants)
+    for _ in range(TRIES):
+        await files.setxattr(attr.ino, posix.ACCESS, posix.to_xattr(acl), caller=caller)
+        await files.setxattr(attr.ino, XATTR, msgspec.json.encode(record))
+        if await recorded(files, await files.getattr(attr.ino)) is not None:
+            return True
+    return False
+
+
+def _to_posix(grants: Grants, *, is_directory: bool) -> posix.Acl:
+    def bits_of(*grantees: str) -> int:
+        bits = 0
+        for grant in grants:
+            bits |= BITS[grant.permission] if grant.grantee in grantees else 0
+        return bits | X if bits and is_directory else bits
+
+    # POSIX stops at the first class that matches, so each class includes what everybody has.
+    other = bits_of(*GROUPS)
+    named = {grant.grantee for grant in grants if BITS[grant.permission]} - {OWNER, *GROUPS}
+    users = tuple((uid, bits_of(str(uid)) | other) for uid in sorted(map(int, named)))
+    return posix.Acl(
+        owner=R | W | X if is_directory else R | W, group=other, other=other, users=users,
+        mask=bits_of(*named, *GROUPS) if users else None,
+    )  # fmt: skip

@@ -1,0 +1,51 @@
+"""Ties `cfs s3 bucket set --public` to one directory, so that it ends with the bucket.
+
+The cluster's table knows a bucket only by its name. The root directory therefore notes which
+directory was published; another directory that later gets the name is not public.
+
+    trusted.s3.public.NAME    the inode number in decimal
+
+Without the attribute the name is public whatever directory has it: the bucket did not exist yet, or
+an older release published it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+
+from cfs.core.api.s3 import Access
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
+
+_PREFIX = b"trusted.s3.public."
+_NAME_BYTES_MAX = 200
+"""A longer bucket name is replaced by its SHA-256, to fit an attribute's name."""
+
+
+async def is_published(files: Files, access: Access, name: str, ino: int) -> bool:
+    """Tell whether an administrator has made this directory public under this name."""
+    if not any(bucket.public and bucket.name == name for bucket in access.buckets):
+        return False
+    return await files.find_xattr(ROOT_INO, _attribute(name)) in {None, b"%d" % ino}
+
+
+async def bind(files: Files, name: str, ino: int) -> None:
+    """Limit the publication of a name to one directory; durable on return."""
+    await files.setxattr(ROOT_INO, _attribute(name), b"%d" % ino)
+    await files.sync_names()
+
+
+async def unbind_others(files: Files, names: Iterable[str]) -> None:
+    """Forget the directories of all buckets except those named."""
+    kept = set(map(_attribute, names))
+    for attribute in await files.listxattr(ROOT_INO):
+        if attribute.startswith(_PREFIX) and attribute not in kept:
+            await files.removexattr(ROOT_INO, attribute)
+
+
+def _attribute(name: str) -> bytes:
+    plain = name.encode()
+    if len(plain) > _NAME_BYTES_MAX:
+        plain = hashlib.sha256(plain).hexdigest().encode()
+    return _PREFIX + plain
