@@ -26,11 +26,12 @@ from cfs.cli import processes
 from cfs.cli.configuration import FILE_NAME
 from cfs.cli.jobs import ask_admin
 from cfs.cli.location import ADMIN, Anybody
+from cfs.cli.node_files import pin
 from cfs.cli.report import Json, report
 from cfs.cli.status import as_plain, fetch
 from cfs.cli.version import VERSION
 from cfs.core.api import admin
-from cfs.core.errors import CfsError, DeadlineExceeded, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
 
 LOG_BYTES_MAX = 4 << 20
 """The newest of each log file."""
@@ -111,8 +112,8 @@ def _members(directory: Path, places: list[Path]) -> Iterator[tuple[str, bytes]]
 
 def _of_node(place: Path) -> Iterator[tuple[str, bytes]]:
     settings = place / FILE_NAME
-    if settings.exists():
-        yield f"{place.name}/{FILE_NAME}", censored(settings.read_bytes())
+    if settings.exists() and (data := _tail(place, settings)) is not None:
+        yield f"{place.name}/{FILE_NAME}", censored(data)
     files = {}
     for path in sorted(place.rglob("*")):
         with contextlib.suppress(FileNotFoundError):  # it may go while the node runs
@@ -122,9 +123,21 @@ def _of_node(place: Path) -> Iterator[tuple[str, bytes]]:
     yield f"{place.name}/files.json", _json({"size and space taken": files})
     yield f"{place.name}/process.json", _json(_process(place))
     for log in sorted((place / "log").glob("*.log*")):
-        with log.open("rb") as file:
-            file.seek(max(0, log.stat().st_size - LOG_BYTES_MAX))
-            yield f"{place.name}/log/{log.name}", censored(file.read())
+        if (data := _tail(place, log)) is not None:
+            yield f"{place.name}/log/{log.name}", censored(data)
+
+
+def _tail(place: Path, path: Path) -> bytes | None:
+    """Read the end of a node's file; None if root would have to follow the node's link to it."""
+    with contextlib.ExitStack() as descriptors:
+        if os.geteuid() == 0:
+            try:
+                path = pin(place.resolve() / path.relative_to(place), descriptors).handle
+            except Refused:
+                return None
+        with path.open("rb") as file:
+            file.seek(max(0, path.stat().st_size - LOG_BYTES_MAX))
+            return file.read()
 
 
 def _process(place: Path) -> dict[str, Any]:

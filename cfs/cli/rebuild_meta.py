@@ -15,6 +15,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli import processes
+from cfs.cli.node_files import acting_as_owner
 from cfs.cli.report import Json, report
 from cfs.cli.status import fetch
 from cfs.cli.waiting import ask_while
@@ -37,6 +38,11 @@ def rebuild_meta(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Have a stopped metadata node begin empty and be filled by its peers."""
+    with acting_as_owner(directory):
+        _rebuild(directory, discard=discard, as_json=as_json)
+
+
+def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     home = NodeDirectory(directory)
     member = home.membership()
     if member.role != Role.META:

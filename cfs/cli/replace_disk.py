@@ -8,6 +8,7 @@ the lost one held.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 from typing import Annotated
@@ -16,6 +17,8 @@ import msgspec
 import typer
 
 from cfs.cli import processes
+from cfs.cli.node_files import acting_as_owner, pin
+from cfs.cli.own import mark, require_safe
 from cfs.cli.ports import SystemPorts
 from cfs.cli.report import Json, report
 from cfs.core.api.cluster import Role
@@ -31,15 +34,44 @@ def replace_disk(
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Give a storage node's disk up for lost and take what lies in its place as a new one."""
-    ports = SystemPorts(directory)
+    with acting_as_owner(directory):
+        ports = SystemPorts(directory)
+        member = ports.home.membership()
+        if member.role != Role.STORAGE:
+            raise Refused(f"{directory} is a {member.role} node; name a storage node's with --dir")
+        ledger = Ledger(ports.note(FILE_NAME), str(directory))
+        owned, lost = _find_lost(ports, ledger, directory, disk)
+    _give_replacement(Path(lost.path), directory.stat())
+    with acting_as_owner(directory):
+        ledger.write(
+            msgspec.structs.replace(known, given_up=True) if known is lost else known
+            for known in owned
+        )
+    following = (
+        f"{member.name} runs and takes it within seconds"
+        if processes.running(directory) is not None
+        else f"next: cfs serve storage --dir {directory}"
+    )
+    report(
+        "given up",
+        f"disk {lost.path} is given up; what lies there becomes a new disk, and the cluster makes "
+        f"anew what the lost one held\n{following}; see 'cfs status' and 'cfs admin jobs'",
+        as_json=as_json, name=member.name, disk=lost.path, disk_id=lost.disk_id,
+    )  # fmt: skip
+
+
+def _find_lost(
+    ports: SystemPorts, ledger: Ledger, directory: Path, disk: Path
+) -> tuple[tuple[OwnedDisk, ...], OwnedDisk]:
+    """Return all of the node's disks, and the lost one. Raises NotFound, Refused."""
     member = ports.home.membership()
-    if member.role != Role.STORAGE:
-        raise Refused(f"{directory} is a {member.role} node; name a storage node's with --dir")
-    ledger = Ledger(ports.note(FILE_NAME), str(directory))
     configured = [place.path for place in ports.disks()]
 
     def there(path: str) -> str:
-        return disk_at(path, member.cluster_id, member.node_id)
+        try:
+            return disk_at(path, member.cluster_id, member.node_id)
+        except PermissionError:
+            return ""  # a new file system that is still closed to the node's user
 
     owned = ledger.read()
     if owned is None:
@@ -54,23 +86,18 @@ def replace_disk(
             f"disk {lost.path} (id {lost.disk_id}) is there: to take it out of use, drain the node "
             "(cfs admin node drain) or unmount the disk first"
         )
-    own = directory.stat()
-    if os.geteuid() == 0 and Path(lost.path).is_dir():  # a new file system is root's
-        os.chown(lost.path, own.st_uid, own.st_gid)
-    ledger.write(
-        msgspec.structs.replace(known, given_up=True) if known is lost else known for known in owned
-    )
-    following = (
-        f"{member.name} runs and takes it within seconds"
-        if processes.running(directory) is not None
-        else f"next: cfs serve storage --dir {directory}"
-    )
-    report(
-        "given up",
-        f"disk {lost.path} is given up; what lies there becomes a new disk, and the cluster makes "
-        f"anew what the lost one held\n{following}; see 'cfs status' and 'cfs admin jobs'",
-        as_json=as_json, name=member.name, disk=lost.path, disk_id=lost.disk_id,
-    )  # fmt: skip
+    return owned, lost
+
+
+def _give_replacement(path: Path, node: os.stat_result) -> None:
+    """Give the top of a new file system, which is root's, to the node's user. Raises Refused."""
+    if os.geteuid() != 0 or node.st_uid == 0 or not path.is_dir():
+        return
+    with contextlib.ExitStack() as descriptors:
+        disk = pin(path, descriptors)
+        require_safe(disk, node.st_uid)
+        disk.chown(node.st_uid, node.st_gid)
+        mark(disk, node.st_uid)
 
 
 def disk_at(path: str, cluster_id: bytes, node_id: int) -> str:

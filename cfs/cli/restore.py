@@ -32,6 +32,7 @@ from cfs.cli.backup import (
 from cfs.cli.configuration import Configuration, LogSection, NodeSection, write_configuration
 from cfs.cli.meter import Meter
 from cfs.cli.mounted import place_of
+from cfs.cli.node_files import acting_as_owner
 from cfs.cli.places import Credentials, Endpoint, Region, open_place
 from cfs.cli.report import Events, report
 from cfs.core import levels
@@ -165,6 +166,11 @@ def recover_meta(
     For when a majority is lost for good, and only then: what they acknowledged and this node does
     not have is lost.
     """
+    with acting_as_owner(directory):
+        _recover(directory, confirmed=confirmed, as_json=as_json)
+
+
+def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
     home = NodeDirectory(directory)
     member = home.membership()
     if processes.running(directory) is not None:

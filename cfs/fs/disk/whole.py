@@ -13,7 +13,8 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
     Of processes that write it at the same time, as commands of one administrator, one is the last.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
+    temporary.unlink(missing_ok=True)  # the directory's owner may have put a link there for root
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         os.fchmod(descriptor, mode)
         file.write(data)

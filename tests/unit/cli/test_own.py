@@ -1,13 +1,18 @@
 """`cfs node own`: what root served until now goes on as another user."""
 
+import functools
 import os
 import pwd
 
 import pytest
 
-from cfs.cli import own
+from cfs.cli import debug, own
 from cfs.cli.configuration import FILE_NAME
+from cfs.cli.rebuild_meta import rebuild_meta
+from cfs.cli.replace_disk import replace_disk
+from cfs.cli.restore import recover_meta
 from cfs.core.errors import Refused
+from cfs.fs.disk.whole import write_whole
 
 NOBODY = pwd.getpwnam("nobody")
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -56,3 +61,128 @@ def test_nothing_that_lies_elsewhere_is_given(node, tmp_path):
 def test_who_is_not_there_is_named(node):
     with pytest.raises(Refused, match="no user nobody-at-all"):
         own.own(node[0], "nobody-at-all")
+
+
+@pytest.fixture
+def private(tmp_path):
+    """A closed directory of root's that holds a secret, outside of the node."""
+    directory = tmp_path / "private" / "etc"
+    directory.mkdir(parents=True, mode=0o700)
+    directory.parent.chmod(0o700)
+    (directory / "shadow").write_text("root's secret")
+    (directory / "shadow").chmod(0o600)
+    return directory
+
+
+def configure(directory, *disks):
+    """Edit the configuration in place, as the node's user can."""
+    (directory / FILE_NAME).write_text(f"[storage]\ndisks = {[str(disk) for disk in disks]}\n")
+
+
+def rights(top):
+    return {p: (p.lstat().st_uid, p.lstat().st_mode) for p in (top, *top.rglob("*"))}
+
+
+@pytest.mark.parametrize("way", ["absolute", "relative", "link", "link above", "missing", "proc"])
+def test_the_configuration_gives_nothing_away_after_the_first_start(node, private, way):
+    directory, disk = node
+    own.own(directory, "nobody")
+    (disk / "link").symlink_to(private)
+    named = {
+        "absolute": private, "relative": "../../private/etc", "link": disk / "link",
+        "link above": disk / "link/..", "missing": private / "new",
+        "proc": f"/proc/1/root{private}",
+    }  # fmt: skip
+    configure(directory, named[way])
+    before = rights(private.parent)
+    own.own(directory, "nobody")
+    assert rights(private.parent) == before
+
+
+def test_a_directory_of_the_user_is_not_entered_unless_root_gave_it_as_a_disk(node, private):
+    directory, disk = node
+    own.own(directory, "nobody")
+    os.chown(private, NOBODY.pw_uid, NOBODY.pw_gid)
+    (disk / "left").write_text("by a node that root ran")
+    configure(directory, disk, private)
+    own.own(directory, "nobody")
+    assert (private / "shadow").stat().st_uid == 0
+    assert (disk / "left").stat().st_uid == NOBODY.pw_uid
+
+
+def test_a_configuration_that_others_can_write_is_not_trusted_at_the_first_start(node):
+    directory, disk = node
+    (directory / FILE_NAME).chmod(0o666)
+    own.own(directory, "nobody")
+    assert disk.stat().st_uid == 0
+
+
+def test_root_does_not_read_what_the_configuration_links_to(node, private):
+    directory, _ = node
+    own.own(directory, "nobody")
+    (directory / FILE_NAME).unlink()
+    (directory / FILE_NAME).symlink_to(private / "shadow")
+    with pytest.raises(PermissionError):
+        own.own(directory, "nobody")
+    assert os.geteuid() == 0
+
+
+def test_an_added_disk_is_given_when_root_names_it(node, tmp_path, capsys):
+    directory, disk = node
+    own.own(directory, "nobody")
+    added = tmp_path / "added"
+    added.mkdir()
+    configure(directory, disk, added)
+    own.own(directory, "nobody")
+    assert f"--disk {added}" in capsys.readouterr().err
+    own.own(directory, "nobody", disk=[added])
+    assert added.stat().st_uid == NOBODY.pw_uid
+    assert capsys.readouterr().err == ""
+
+
+def test_links_of_root_are_followed_and_a_first_disk_is_created(node, tmp_path):
+    directory, disk = node
+    (tmp_path / "srv").symlink_to("disks")
+    (tmp_path / "node").symlink_to(directory)
+    configure(directory, tmp_path / "srv/one", tmp_path / "srv/two")
+    own.own(tmp_path / "node", "nobody")
+    assert {p.stat().st_uid for p in (directory, disk, disk.with_name("two"))} == {NOBODY.pw_uid}
+
+
+@pytest.mark.parametrize("swap", ["link", "rename"])
+def test_the_owner_of_a_parent_cannot_swap_the_directory(node, private, swap):
+    directory, _ = node
+    (private / FILE_NAME).write_text("")
+    os.chown(directory.parent, NOBODY.pw_uid, NOBODY.pw_gid)
+    directory.rename(directory.with_name("aside"))
+    if swap == "link":
+        directory.symlink_to(private)
+    else:
+        private.rename(directory)
+    with pytest.raises(Refused, match="other users"):
+        own.own(directory, "nobody")
+    assert (directory / "shadow").stat().st_uid == 0
+
+
+def test_root_neither_writes_nor_bundles_files_through_links_of_the_user(node, private):
+    directory, _ = node
+    own.own(directory, "nobody")
+    (directory / f"map.{os.getpid()}.new").symlink_to(private / "shadow")
+    write_whole(directory / "map", b"a map", mode=0o644)
+    assert (private / "shadow").read_text() == "root's secret"
+    (directory / "log").mkdir()
+    (directory / "log/node.log").write_text("a line")
+    (directory / "log/linked.log").symlink_to(private / "shadow")
+    logs = {name: data for name, data in debug._of_node(directory) if name.endswith(".log")}
+    assert logs == {"storage/log/node.log": b"a line"}
+
+
+def test_commands_on_a_node_run_as_its_owner(node, private):
+    directory, _ = node
+    own.own(directory, "nobody")
+    identity = os.geteuid(), os.getegid(), os.getgroups()
+    (directory / "identity/member").symlink_to(private / "shadow")
+    for command in (rebuild_meta, recover_meta, functools.partial(replace_disk, disk=private)):
+        with pytest.raises(PermissionError):
+            command(directory)
+        assert (os.geteuid(), os.getegid(), os.getgroups()) == identity
