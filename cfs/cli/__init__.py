@@ -8,13 +8,14 @@ One module a command
     admin_node  cfs admin node add, drain, remove, set, list
     jobs        cfs admin jobs, cfs admin job; starting and following long operations
     serve       cfs serve meta, cfs serve storage
-    mount       cfs mount
+    mount       cfs mount (mount_options: its options, also as fstab spells them)
+    mount_helper  cfs mount-helper: what mount(8) runs
     umount      cfs umount
     status      cfs status
     up, down    cfs up, cfs down: a whole cluster on this machine (trial: is the mount usable?
                 up_metrics: what Prometheus reads)
     system_files  cfs install-system-files: what a system looks for outside of Python
-    units       systemd units, started for the commands that make what they run
+    units       systemd units: starting them, and finding the unit of a process
 
 Wiring
     ports         the machine a process runs on
@@ -50,6 +51,7 @@ recreated       directories created in the place of removed ones
 logs            where log lines go
 malloc          freed memory: what stays, what goes back to the system
 processes       starting and stopping
+node_files      how root touches the files of a node that a lesser user serves
 daemons         who serves a mount point
 serving         the life of a mount's daemon, up to the last byte stored
 stopping        what a node waits for before it stops

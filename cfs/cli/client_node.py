@@ -19,7 +19,7 @@ from cfs.cli.volume_keys import VolumeKeys
 from cfs.core.api import root
 from cfs.core.api.meta import Recall
 from cfs.core.api.methods import BY_NAME
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import Handed
@@ -27,8 +27,14 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Uploader
+from cfs.fs.gate import supervisor
 from cfs.fs.metrics import clients
 from cfs.fs.metrics.page import Page
+from cfs.net.log import LOG
+
+PROBE_S = 10.0
+"""How long one attempt to reach the root leader may take: several elections."""
+RETRY_S = 0.5
 
 
 class ClientNode:
@@ -43,15 +49,22 @@ class ClientNode:
 
     async def start(
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[Handed]] | None = None,
-        *, exclusive: bool = False,
+        *, exclusive: bool = False, wait_s: float = 0.0,
     ) -> Files:  # fmt: skip
-        """Connect, then as `connect`."""
+        """Connect, then as `connect`; `wait_s` is how long the cluster may take to come up."""
         process = self.process
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        await process.view.refresh()
+        if wait_s:
+            await wait_for_cluster(self._reach_leader, wait_s)
+        else:
+            await process.view.refresh()
         return await connect(process, nursery, self._known, adopt, exclusive=exclusive)
+
+    async def _reach_leader(self) -> None:
+        await self.process.view.refresh()
+        await self.process.leader.ask("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
 
     async def another(self, nursery: trio.Nursery) -> Files:
         """Make a second client in this process, with leases of its own, once `start` is done."""
@@ -81,6 +94,26 @@ class ClientNode:
             if files.client.session.id == request.session:
                 return await files.on_recall(context, request, payload)
         return await self.files.on_recall(context, request, payload)
+
+
+async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) -> None:
+    """Repeat `probe` until it succeeds, and raise its last error after `wait_s`.
+
+    A cluster that rejects this client, as revoked or too old, is not waited for.
+    """
+    deadline = trio.current_time() + wait_s
+    reported = False
+    while True:
+        try:
+            return await probe()
+        except (Unavailable, DeadlineExceeded) as error:
+            if error.is_turned_away or error.is_outdated or trio.current_time() >= deadline:
+                raise
+            if not reported:
+                LOG.warning("cluster_awaited", wait_s=wait_s, error=str(error))
+                supervisor.notify_status(f"Waiting for the cluster: {error}")
+                reported = True
+        await trio.sleep(RETRY_S)
 
 
 async def connect(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from cfs.fs.gate.mount_table import resolved
 
 _PATHS = ("--dir", "")
 """Options of `cfs mount` whose value is a path of this machine; `""`: the mount point."""
-_VALUED = ("--dir", "--subdir", "--binding", "--metrics")
+_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,14 @@ class Daemon:
     """Of the client."""
     arguments: list[str]
     """What `cfs` was given, from the word `mount` on."""
+
+    def has(self, option: str) -> bool:
+        """Tell whether the daemon was started with an option."""
+        return option in dict(_options(self.arguments[1:]))
+
+    def value(self, option: str) -> str:
+        """Return the value of one of the daemon's options; empty if it was not given."""
+        return dict(_options(self.arguments[1:])).get(option, "")
 
 
 def daemons(mountpoint: Path) -> list[Daemon]:
@@ -51,12 +60,15 @@ def all_daemons() -> list[Daemon]:
 def is_connected(pid: int) -> bool:
     """Tell whether a daemon still has its connection to the kernel."""
     try:
-        opened = [str(entry.readlink()) for entry in Path(f"/proc/{pid}/fd").iterdir()]
+        for entry in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed since the listing
+                if str(entry.readlink()) == "/dev/fuse":
+                    return True
     except PermissionError:
         return True
     except OSError:
-        return False
-    return "/dev/fuse" in opened
+        pass
+    return False
 
 
 def _daemon(pid: int, words: list[str]) -> Daemon:

@@ -51,10 +51,12 @@ cfs key rotate --reseal --max-rate 50M
 cfs key split --dir /var/lib/cfs/meta --keepers 5 --threshold 3 --out /root/shares
 cfs mount /cfs
 cfs mount /mnt/photos --subdir /photos --read-only
+cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
 cfs node join --token-file - --dir /var/lib/cfs --name b --host b.example --disk /srv/cfs --start
 cfs node list
 cfs node lost b-client
 cfs node own --dir /var/lib/cfs/storage
+cfs node own --dir /var/lib/cfs/storage --disk /srv/cfs2
 cfs node readmit --dir /var/lib/cfs/admin --name b-disk --role storage
 cfs node rebuild-meta --dir /var/lib/cfs/meta
 cfs node recover-admin --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin

@@ -21,6 +21,7 @@ from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
+from cfs.fs.gate import supervisor
 from cfs.fs.gate.https import ClusterCertificate
 from cfs.fs.gate.s3.access import AccessTable
 from cfs.fs.gate.s3.gateway import Gateway, refuse
@@ -75,6 +76,7 @@ async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: s
             await serve_s3(
                 node.process, files, listen, stopped, tls=tls, meter=meter, domains=place.domains,
                 proxies=place.proxies,
+                ready=supervisor.notify_ready,
             )  # fmt: skip
             own.cancel_scope.cancel()
 
@@ -135,6 +137,7 @@ async def serve_s3(
     process: Process, files: Files, listen: Callable[..., Awaitable[None]], stopped: trio.Event,
     *, tls: Callable[[], ssl.SSLContext] | None = None, meter: Meter | None = None,
     stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
+    ready: Callable[[], None] = lambda: None,
 ) -> None:  # fmt: skip
     """Answer S3 from a client until `stopped`; then open requests have `stop_s`, and it closes."""
 
@@ -164,6 +167,7 @@ async def serve_s3(
         await nursery.start(partial(listen, service))
         where = [f"{host}:{port}" for host, port in service.addresses]
         _LOG.info("s3_served", addresses=where)
+        ready()
         await stopped.wait()
         await service.stop(stop_s)
         await files.close()

@@ -7,6 +7,7 @@ done before an interruption is found there, and the same command goes on with th
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -102,6 +103,26 @@ def enrol_machine(
             said = f"joined as {token.role} {own.name}, in {typed(home.path)}"
         about = {"name": own.name, "role": token.role, "directory": home.path}
         report("joined", said, as_json=as_json, **about)
+
+
+def storage_shortage(homes: Iterable[Path]) -> str:
+    """Explain why the cluster that these directories have joined takes no data yet, if so."""
+    try:
+        maps = [known for home in homes if (known := NodeDirectory(home).load_map()) is not None]
+    except (OSError, CfsError):
+        return ""  # only a hint: the join has succeeded
+    if not maps:
+        return ""
+    newest = max(maps, key=lambda known: known.epoch)
+    count = len({node.domain for node in newest.nodes if node.role == Role.STORAGE})
+    profile = newest.profile
+    if count > profile.parity:
+        return ""
+    return (
+        f"the cluster cannot store file data yet: profile {profile.data}+{profile.parity} needs "
+        f"storage nodes on {profile.parity + 1} or more machines, and there are {count}; writes "
+        "time out until more have joined"
+    )
 
 
 def _of_role(role: Role, wanted: Joining) -> Joining:

@@ -116,6 +116,12 @@ def identities(place: Path) -> list[Identity]:
     return found
 
 
+def client_in(place: Path) -> Path:
+    """Return the client's directory that `place` is or contains, as `--dir` does for a mount."""
+    inside = [] if (place / FILE_NAME).exists() else identities(place)
+    return _chosen(inside, CLIENTS, place) or place
+
+
 def mount_of(path: Path) -> Mount | None:
     """Find the mount of CFS that an absolute path lies on, without asking the mount anything."""
     above: Mount | None = None

@@ -40,6 +40,7 @@ COMMANDS = {
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
     "up": "up", "down": "down", "install-system-files": "system_files", "failover": "site",
     "failback": "site",
+    "mount-helper": "mount_helper",
 }  # fmt: skip
 """Each a function of that name, with `_` for `-`, and its module."""
 

@@ -30,6 +30,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.uploader import Uploader
+from cfs.fs.gate import supervisor
 from cfs.fs.meta.journal.service import JournalService
 from cfs.fs.meta.log.log_owner import NOTE_NAME, require_own_log, votes
 from cfs.fs.meta.log.wal import Wal
@@ -220,6 +221,7 @@ class MetaNode:
         nursery.start_soon(self.exporter.run)
         nursery.start_soon(self.journals.run, self.leaders)
         _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
+        supervisor.notify_ready()
         await server.run()
 
     def _show(self, page: Page) -> None:

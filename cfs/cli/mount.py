@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib
+import math
 import os
 import stat
 import time
@@ -15,14 +16,15 @@ import msgspec
 import trio
 import typer
 
-from cfs.cli import processes
+from cfs.cli import mount_options, processes
 from cfs.cli.client_node import ClientNode
-from cfs.cli.location import Client
+from cfs.cli.location import Client, mount_of
 from cfs.cli.metrics_option import Metrics
+from cfs.cli.mount_options import Startup, View
 from cfs.cli.process import configuration_of, run_until_signal
 from cfs.cli.report import Json, report
 from cfs.cli.s3_beside import Beside
-from cfs.cli.serving import note, serve_to_the_end
+from cfs.cli.serving import announce, serve_to_the_end
 from cfs.cli.umount import ANSWER_S, answer_of, clear_dead, is_gone
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import GetVolumeKeys
@@ -35,10 +37,15 @@ from cfs.fs.gate.kernel import mount as kernel_mount
 from cfs.fs.gate.kernel.door import Door, Taken, take
 from cfs.fs.gate.kernel.measured import Meter
 from cfs.fs.gate.mount_table import mount_at, resolved
+from cfs.fs.gate.seal import seal
 from cfs.fs.gate.unstored import PROBE_S, Desk
 from cfs.fs.metrics import clients
 
+__all__ = ["View", "check_options", "mount", "start"]
+
 MOUNT_S = 60.0
+HINT_S = 5.0
+"""After this time a terminal is told why `cfs mount` has not returned."""
 LET_GO_S = 200.0
 """What a daemon may take to give its mount, and with it the address of its metrics, to the next."""
 BINDINGS = ("kernel", "pyfuse3")
@@ -89,6 +96,12 @@ def mount(
     ] = False,
     metrics: Metrics = "",
     as_json: Json = False,  # noqa: FBT002
+    wait: Annotated[
+        str,
+        typer.Option(
+            "--wait", help="How long to wait for a cluster that does not answer yet; else 60 s."
+        ),
+    ] = "",
 ) -> None:
     """Mount the file system; returns when it is usable. It takes the place of a dead mount.
 
@@ -96,48 +109,43 @@ def mount(
     """
     if not take_over:
         _check(mountpoint)
-    if binding and binding not in BINDINGS:
-        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
-    if exclusive and binding == "pyfuse3":
-        raise Refused("--exclusive needs the kernel binding; leave --binding away")
-    if (suid or dev) and os.geteuid():
-        raise Refused("only root mounts with --suid or --dev; leave them away")
     view = View(
         read_only=read_only, root_squash=root_squash, noatime=noatime, suid=suid, dev=dev,
         subdir=subdir, exclusive=exclusive,
     )  # fmt: skip
+    check_options(view, binding)
+    startup = _startup(wait, take_over=take_over)
     if take_over and (not foreground or binding == "pyfuse3"):
         raise Refused("--take-over needs --foreground and the kernel binding; use cfs remount")
     if foreground:
-        _serve(directory, mountpoint, view, binding, take_over=take_over, metrics=metrics)
+        _serve(directory, mountpoint, view, binding, startup, take_over=take_over, metrics=metrics)
     else:
-        start(mountpoint, directory, view, binding=binding, metrics=metrics)
+        start(mountpoint, directory, view, binding=binding, metrics=metrics, startup=startup)
         said = f"mounted {mountpoint}; 'cfs umount {mountpoint}' unmounts"
         if not others_allowed():
             said += "\nonly you can use it: /etc/fuse.conf does not say user_allow_other"
         report("mounted", said, as_json=as_json, mountpoint=mountpoint, directory=directory)
 
 
-class View(msgspec.Struct, frozen=True, kw_only=True):
-    """What a mount shows and allows."""
+def check_options(view: View, binding: str) -> None:
+    """Raise Refused for options that cannot be applied together, or by this user."""
+    if binding and binding not in BINDINGS:
+        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
+    if view.exclusive and binding == "pyfuse3":
+        raise Refused("--exclusive needs the kernel binding; leave --binding away")
+    if (view.suid or view.dev) and os.geteuid():
+        raise Refused("only root mounts with --suid or --dev; leave them away")
 
-    read_only: bool = False
-    root_squash: bool = False
-    noatime: bool = False
-    suid: bool = False
-    dev: bool = False
-    subdir: str = ""
-    exclusive: bool = False
 
-    def words(self) -> list[str]:
-        """Give it as options of `cfs mount`."""
-        words = ["--read-only"] if self.read_only else []
-        words += ["--root-squash"] if self.root_squash else []
-        words += ["--noatime"] if self.noatime else []
-        words += ["--suid"] if self.suid else []
-        words += ["--dev"] if self.dev else []
-        words += ["--exclusive"] if self.exclusive else []
-        return [*words, "--subdir", self.subdir] if self.subdir else words
+def _startup(wait: str, *, take_over: bool) -> Startup:
+    if take_over:
+        if wait:
+            raise Refused("--take-over does not wait for the cluster; leave --wait away")
+        return Startup(wait_s=0)
+    startup = mount_options.startup_from_environment()
+    if wait:
+        return msgspec.structs.replace(startup, wait_s=mount_options.parse_wait(wait))
+    return startup
 
 
 def _check(mountpoint: Path) -> None:
@@ -157,8 +165,9 @@ def _check(mountpoint: Path) -> None:
 
 
 def start(
-    mountpoint: Path, directory: Path, view: View, *, binding: str = "", metrics: str = ""
-) -> None:
+    mountpoint: Path, directory: Path, view: View, *, binding: str = "", metrics: str = "",
+    startup: Startup | None = None,
+) -> None:  # fmt: skip
     """Mount in the background; the mount is usable on return. Raises Refused, ProcessError."""
     _check(mountpoint)
     configuration_of(directory)
@@ -172,8 +181,11 @@ def start(
     words.append(point)
     output = directory / "log" / "mount.log"
     upon_dead = device_of(point) is not None
-    pid = processes.start(words, directory, output)
-    deadline = time.monotonic() + MOUNT_S
+    startup = startup or Startup()
+    environment = {mount_options.VARIABLE: startup.encode()}
+    pid = processes.start(words, directory, output, environment=environment)
+    deadline = time.monotonic() + startup.wait_s + MOUNT_S
+    hint_at = time.monotonic() + HINT_S if os.isatty(2) else math.inf
     while device_of(point) is None or answer_of(Path(point), ANSWER_S) != 0:
         if processes.running(directory) != pid:
             if not upon_dead:
@@ -186,12 +198,16 @@ def start(
             if not upon_dead:
                 clear_dead(mountpoint)
             raise processes.ProcessError(f"{mountpoint} was not mounted in time; see {output}")
+        if time.monotonic() > hint_at:
+            typer.echo(f"waiting up to {startup.wait_s} s for the cluster; see {output}", err=True)
+            hint_at = math.inf
         time.sleep(0.05)
 
 
 def _serve(
-    directory: Path, mountpoint: Path, view: View, binding: str, *, take_over: bool, metrics: str
-) -> None:
+    directory: Path, mountpoint: Path, view: View, binding: str, startup: Startup,
+    *, take_over: bool, metrics: str,
+) -> None:  # fmt: skip
     configuration = configuration_of(directory)
     metrics = metrics or configuration.metrics.listen
     meter = Meter()
@@ -207,6 +223,9 @@ def _serve(
         return taken[0].state.files
 
     async def run(nursery: trio.Nursery) -> None:
+        # inside another CFS mount the attribute would hold for every machine
+        if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
+            seal(point)
         node = ClientNode(directory)
         node.process.metrics = metrics
         await node.observe(
@@ -219,7 +238,9 @@ def _serve(
                 "this client may only read, so it cannot have the file system alone; leave "
                 "--exclusive away"
             )
-        files = await node.start(nursery, adopt if take_over else None, exclusive=view.exclusive)
+        files = await node.start(
+            nursery, adopt if take_over else None, exclusive=view.exclusive, wait_s=startup.wait_s
+        )
         if taken:
             root = taken[0].state.root
         else:
@@ -235,6 +256,7 @@ def _serve(
             suid=view.suid,
             dev=view.dev,
             exclusive=view.exclusive,
+            kernel_flags=startup.kernel_flags(),
         )
         files.client.access_times.kept = not (options.read_only or options.noatime)
         desk = Desk(
@@ -247,7 +269,7 @@ def _serve(
         )
         if taken:
             serve = functools.partial(serve, taken=taken[0])
-        tell = functools.partial(note, directory, point, options.name)
+        tell = functools.partial(announce, directory, point, options.name)
         beside = Beside(node, directory)
         if not options.read_only and not options.exclusive:
             nursery.start_soon(beside.run)

@@ -135,6 +135,8 @@ def join(
             report("joined", "", as_json=True, name=name, role=roles[0], directory=directory)
     if started:
         units.start(started, as_json=as_json)
+        if shortage := joining.storage_shortage(homes.values()):
+            typer.echo(f"! {shortage}", err=True)
     elif not as_json:
         _say_next(homes, name)
     if doubt := address.warning(host) if host else "":

@@ -190,7 +190,7 @@ def run_until_signal(
                 nursery.start_soon(main, nursery)
                 async for number in signals:
                     LOG.info("process_stop", role=name, signal=signal.Signals(number).name)
-                    if name != "client":
+                    if name in {"meta", "storage"}:
                         await mounts_stored(directory)
                     if before_stop is not None:
                         with trio.move_on_after(BEFORE_STOP_S):

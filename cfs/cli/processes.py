@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from cfs.core.errors import CfsError
+from cfs.fs.gate import supervisor
 
 PID_FILE = "run.pid"
 _ENDED = "ended"
@@ -91,23 +92,35 @@ def command_lines() -> Iterator[tuple[int, list[bytes]]]:
         yield int(entry.name), words
 
 
+def environment_of(pid: int) -> dict[str, str]:
+    """Return the environment that a process was started with; empty if it cannot be read."""
+    try:
+        variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return {}
+    return dict(os.fsdecode(one).split("=", 1) for one in variables if b"=" in one)
+
+
 def alive(pid: int) -> bool:
     """Tell whether a process is there and has not ended."""
     return _start_time(pid) is not None
 
 
 def start(
-    arguments: list[str], directory: Path, output: Path, *, patience_s: float = 60.0,
+    arguments: list[str], directory: Path, output: Path | None, *, patience_s: float = 60.0,
     tries: int = 2, environment: Mapping[str, str] | None = None,
 ) -> int:  # fmt: skip
     """Start `cfs ARGUMENTS` in the background; its output goes to `output`. Give its id.
+
+    Without `output` it shares the output of this process, which is the journal in a systemd unit.
 
     One that a signal ended is tried again, as systemd would: LMDB may crash on a damaged index,
     which is built anew at the next start. It neither keeps the present directory busy nor takes
     modules from there, so paths in `arguments` are absolute.
     """
-    output.parent.mkdir(parents=True, exist_ok=True)
-    with output.open("ab") as sink:
+    if output is not None:
+        output.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.nullcontext() if output is None else output.open("ab") as sink:
         process = subprocess.Popen(  # noqa: S603 - our own program and arguments
             [sys.executable, "-P", "-m", "cfs.cli.main", *arguments],
             cwd="/",
@@ -115,7 +128,7 @@ def start(
             stdout=sink,
             stderr=sink,
             start_new_session=True,
-            env={**os.environ, **(environment or {})},
+            env={**os.environ, **(environment or {}), supervisor.BACKGROUND: "1"},
         )
     deadline = time.monotonic() + patience_s
     while running(directory) != process.pid:
@@ -126,9 +139,11 @@ def start(
                 environment=environment,
             )  # fmt: skip
         if code is not None:
-            raise ProcessError(f"'cfs {' '.join(arguments)}' ended at once: {last_line(output)}")
+            why = "see the journal" if output is None else last_line(output)
+            raise ProcessError(f"'cfs {' '.join(arguments)}' ended at once: {why}")
         if time.monotonic() > deadline:
-            raise ProcessError(f"'cfs {' '.join(arguments)}' did not start; see {output}")
+            log = output or "the journal"
+            raise ProcessError(f"'cfs {' '.join(arguments)}' did not start; see {log}")
         time.sleep(_POLL_S)
     return process.pid
 

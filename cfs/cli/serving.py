@@ -16,7 +16,7 @@ from pathlib import Path
 import structlog
 import trio
 
-from cfs.fs.gate import user_table
+from cfs.fs.gate import supervisor, user_table
 
 _LOG = structlog.get_logger()
 
@@ -75,10 +75,13 @@ async def _put_off_signals(
                 _LOG.warning("storing_goes_on", signal=signal.Signals(number).name)
 
 
-def note(directory: Path, point: str, source: str) -> None:
-    """Write down where a client is mounted: for `cfs down`, umount(8) and `cfs umount`."""
+def announce(directory: Path, point: str, source: str) -> None:
+    """Record where a client is mounted, for `cfs down` and unmounting, and notify systemd."""
     (directory / NOTE).write_bytes(os.fsencode(point))
-    user_table.tell(point, source, directory)
+    # A service unmounts by itself, after the units that are ordered after it. As a network file
+    # system, its mount would be taken away at a shutdown without regard to them.
+    user_table.tell(point, source, directory, network=not supervisor.in_service())
+    supervisor.notify_ready()
 
 
 def noted(directory: Path) -> Path | None:

@@ -10,6 +10,7 @@ import trio
 from cfs.cli.ports import Ports
 from cfs.cli.process import Process
 from cfs.cli.version import VERSION
+from cfs.fs.gate import supervisor
 from cfs.fs.metrics import nodes
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.member.heartbeat import HeartbeatSender
@@ -98,6 +99,7 @@ class StorageNode:
         nursery.start_soon(process.renew)
         nursery.start_soon(self.scrubber.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
+        supervisor.notify_ready()
         await server.run()
 
     def _show(self, page: Page) -> None:

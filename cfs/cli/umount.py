@@ -38,6 +38,8 @@ LAZY_S = 0.5
 """The same after a lazy unmount; a daemon that nobody needs any more notices sooner."""
 BUSY_S = 1.0
 """A mount is busy for a moment whenever it is asked something: by `df`, or its new daemon."""
+DISCONNECT_S = 30.0
+"""How long a daemon may take to stop serving after SIGTERM: it flushes the page cache first."""
 NAMES_MAX = 5
 """Files that a message names."""
 _POLL_S = 0.05
@@ -59,13 +61,26 @@ def umount(
     ] = False,
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
+    disconnect: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--disconnect",
+            help="Programs that use it get errors from now on, and everything that they wrote is "
+            "stored. Also succeeds when nothing is mounted.",
+        ),
+    ] = False,
 ) -> None:
     """Unmount; everything written is stored when this returns."""
-    unmount(mountpoint, force=force, lazy=lazy)
+    if disconnect and (force or lazy):
+        raise Refused("--disconnect excludes --force and --lazy; choose one of them")
+    if not disconnect or mount_at(mountpoint) is not None or daemons(mountpoint):
+        unmount(mountpoint, force=force, lazy=lazy, disconnect=disconnect)
     report("unmounted", f"unmounted {mountpoint}", as_json=as_json, mountpoint=mountpoint)
 
 
-def unmount(mountpoint: Path, *, force: bool = False, lazy: bool = False) -> None:
+def unmount(
+    mountpoint: Path, *, force: bool = False, lazy: bool = False, disconnect: bool = False
+) -> None:
     """Unmount and wait for the daemon to store everything and end.
 
     Raises Refused, DeadlineExceeded, and CfsError when not everything written is stored.
@@ -76,10 +91,12 @@ def unmount(mountpoint: Path, *, force: bool = False, lazy: bool = False) -> Non
     if there is None and not serving:
         raise Refused(f"{mountpoint} is not mounted; see 'findmnt -t fuse.cfs'")
     if there is not None and not serving and _is_bound(there):
-        _detach(mountpoint, point, lazily=lazy or force)
+        _detach(mountpoint, point, lazily=lazy or force or disconnect)
         return
     client = serving[0].directory if serving else user_table.client_of(str(point))
-    if there is not None:
+    if there is not None and disconnect and there.kind == KIND:
+        _disconnect(mountpoint, point, serving)
+    elif there is not None:
         _take_away(mountpoint, there, client, force=force, lazy=lazy)
     if not serving:
         _judge_gone(mountpoint, client)
@@ -88,17 +105,20 @@ def unmount(mountpoint: Path, *, force: bool = False, lazy: bool = False) -> Non
             _end_by_force(mountpoint, daemon)
         elif not _stored(mountpoint, daemon, PATIENCE_S, lazy=lazy):
             raise DeadlineExceeded(_waiting(mountpoint, daemon))
-        if processes.alive(daemon.pid):
-            typer.echo(
-                f"everything is stored; process {daemon.pid} goes on for programs that have "
-                f"{mountpoint} open, or see it in a mount namespace of their own; "
-                f"'cfs umount --force {mountpoint}' ends it", err=True,
-            )  # fmt: skip
-            continue
-        why = processes.failure(daemon.directory)
-        if why is not None:
-            log = daemon.directory / "log"
-            raise CfsError(f"{mountpoint} is unmounted, but {_LOST}: {why}; see {log}")
+        _judge_ended(mountpoint, daemon)
+
+
+def _judge_ended(mountpoint: Path, daemon: Daemon) -> None:
+    """Report a daemon that goes on; raise CfsError for one that ended without storing all."""
+    if processes.alive(daemon.pid):
+        typer.echo(
+            f"everything is stored; process {daemon.pid} goes on for programs that have "
+            f"{mountpoint} open, or see it in a mount namespace of their own; "
+            f"'cfs umount --force {mountpoint}' ends it", err=True,
+        )  # fmt: skip
+    elif (why := processes.failure(daemon.directory)) is not None:
+        log = daemon.directory / "log"
+        raise CfsError(f"{mountpoint} is unmounted, but {_LOST}: {why}; see {log}")
 
 
 def _is_bound(there: Mount) -> bool:
@@ -264,6 +284,23 @@ def _force(mountpoint: Path, point: Path, device: str) -> None:
     except (OSError, Refused):
         abort(device)  # first: without a mount its number may be another's
         _detach(mountpoint, point, lazily=True)
+
+
+def _disconnect(mountpoint: Path, point: Path, serving: list[Daemon]) -> None:
+    """Unmount; if programs use the mount, first make its daemon stop serving them."""
+    try:
+        _detach_when_free(point, lazily=False)
+    except (OSError, Refused):
+        for daemon in serving:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(daemon.pid, signal.SIGTERM)
+        # the daemon needs the mount in the tree to flush the page cache
+        deadline = time.monotonic() + DISCONNECT_S
+        while any(is_connected(one.pid) for one in serving) and time.monotonic() < deadline:
+            time.sleep(_POLL_S)
+        if mount_at(point) is not None:
+            _detach(mountpoint, point, lazily=True)
+    _clear_beneath(point)
 
 
 def _clear_beneath(point: Path) -> None:

@@ -1,7 +1,8 @@
-"""The systemd units of this machine's nodes and mount, started for a command that made them."""
+"""The systemd units of this machine's nodes and mounts: starting, finding and reloading them."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 from typing import Annotated
@@ -19,6 +20,7 @@ UNITS = {
 }  # fmt: skip
 PLACE = Path("/var/lib/cfs")
 """The units start what lies in its directories `meta`, `storage`, `client` and `gateway`."""
+CGROUPS = Path("/sys/fs/cgroup")
 Start = Annotated[
     bool, typer.Option("--start", help="Start its systemd units, now and at every boot.")
 ]
@@ -36,13 +38,89 @@ def units_of(homes: dict[str, Path]) -> list[str]:
 
 
 def start(units: list[str], *, as_json: bool = False) -> None:
-    """Have systemd start units now and whenever the machine starts. Raises ProcessError."""
+    """Have systemd start units now and whenever the machine starts. Raises ProcessError.
+
+    On return the nodes listen and the file system is mounted.
+    """
     words = ["systemctl", "enable", "--now", *units]
     try:
         subprocess.run(words, check=True)  # noqa: S603 - as root's PATH
     except (OSError, subprocess.CalledProcessError) as error:
-        raise ProcessError(
-            f"'{' '.join(words)}' failed ({error}); are the units there? cfs install-system-files"
-        ) from None
+        if all(_property(unit, "LoadState") == "loaded" for unit in units):
+            advice = f"systemd keeps trying; see 'journalctl -u {' -u '.join(units)}'"
+        else:
+            advice = "are the units there? cfs install-system-files"
+        raise ProcessError(f"'{' '.join(words)}' failed ({error}); {advice}") from None
     said = f"started {', '.join(units)}, now and whenever this machine starts"
     report("started", said, as_json=as_json, units=units)
+
+
+def unit_of(pid: int) -> str:
+    """Return the service or mount unit of the system in which a process runs; empty if none."""
+    group = next(iter(_control_groups(pid).values()), "")
+    unit = next((name for name in group.split("/") if name and not name.endswith(".slice")), "")
+    if not unit.endswith((".service", ".mount")) or unit.startswith("user@"):
+        return ""
+    return unit.removeprefix("_")  # systemd escapes names that could be taken for a controller's
+
+
+def reloads_by_remount(unit: str, pid: int) -> bool:
+    """Tell whether a unit has `pid` as its main process and runs `cfs remount` to reload."""
+    return (
+        unit.endswith(".service")
+        and _property(unit, "MainPID") == str(pid)
+        and " remount " in _property(unit, "ExecReload")
+    )
+
+
+def reload(unit: str) -> int:
+    """Reload a service and return its main process. Raises ProcessError if that is the old one."""
+    before = _property(unit, "MainPID")
+    done = _systemctl("reload", "--", unit)
+    after = _property(unit, "MainPID")
+    if done.returncode or after in {before, "0", ""}:
+        raise ProcessError(
+            f"'systemctl reload {unit}' did not replace process {before}; "
+            f"see 'journalctl -u {unit}'"
+        )
+    return int(after)
+
+
+def enter_unit_of(pid: int) -> None:
+    """Move this process, and so its later children, into the control groups of another process."""
+    for hierarchy, group in _control_groups(pid).items():
+        try:
+            (hierarchy / group.lstrip("/") / "cgroup.procs").write_text(str(os.getpid()))
+        except OSError as error:
+            typer.echo(
+                f"! the new daemon runs outside of {unit_of(pid)} ({error.strerror}), and may be "
+                "stopped early at a shutdown; restart that unit when you can", err=True,
+            )  # fmt: skip
+            return
+
+
+def _control_groups(pid: int) -> dict[Path, str]:
+    """Return a process's groups in the hierarchies by which systemd tracks units: cgroups(7)."""
+    try:
+        lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
+    except OSError:
+        return {}
+    groups = dict(line.split(":", 2)[1:] for line in lines)
+    hierarchies = {CGROUPS: "", CGROUPS / "unified": "", CGROUPS / "systemd": "name=systemd"}
+    return {
+        hierarchy: groups[controller]
+        for hierarchy, controller in hierarchies.items()
+        if controller in groups and (hierarchy / "cgroup.procs").exists()
+    }
+
+
+def _property(unit: str, name: str) -> str:
+    try:
+        return _systemctl("show", "--value", f"--property={name}", "--", unit).stdout.strip()
+    except OSError:
+        return ""
+
+
+def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
+    command = ["systemctl", *words]
+    return subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from cfs.cli import processes
-from tests.system.cluster import cfs, run
+from cfs.fs.gate import user_table
+from tests.system.cluster import cfs, run, until
 
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"
 
@@ -75,3 +76,24 @@ def test_umount_returns_when_everything_is_stored(cluster, tmp_path):
     run("env", f"PATH={path}", link, point, "-n", "-t", "fuse.cfs")
     assert not processes.alive(pid)
     assert (cluster.mount / "large").stat().st_size == 20 << 20
+
+
+def test_options_are_applied_or_refused_and_a_fake_mount_does_nothing(cluster, tmp_path):
+    client, point = cluster.join("helped"), tmp_path / "point"
+    point.mkdir()
+    helper(client, point, "-fn", "-o", "rw")
+    with pytest.raises(AssertionError, match="sync is not supported"):
+        helper(client, point, "-o", "rw,sync")
+    assert not os.path.ismount(point)
+    (cluster.mount / "closed").mkdir(mode=0o700)
+    (cluster.mount / "link").symlink_to(".")
+    helper(client, point, "-s", "-o", "root-squash,nosymfollow,sync")
+    try:
+        with pytest.raises(PermissionError):
+            (point / "closed/file").touch()
+        with pytest.raises(OSError, match="symbolic links"):
+            (point / "link").stat()
+        until(lambda: user_table.client_of(str(point)), seconds=60, what="a line in utab")
+        assert "_netdev" in run("findmnt", "--mtab", "-no", "OPTIONS", point).stdout
+    finally:
+        cfs("umount", point)

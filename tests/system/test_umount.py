@@ -99,6 +99,7 @@ def test_nothing_lands_below_a_mount_whose_process_ended(client, number):
     with subprocess.Popen(words, stdout=subprocess.PIPE) as writer:
         assert writer.stdout.readline() == b"up\n"
         until((point / "3").exists, seconds=30, what="nothing is written")
+        run("sync", point / "3")  # a killed client may lose what was not synced
         os.kill(processes.running(directory), number)
         assert writer.wait(30) in {errno.ENOTCONN, errno.ECONNABORTED}
     until(lambda: processes.running(directory) is None, seconds=30, what="the daemon stays")

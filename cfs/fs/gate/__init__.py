@@ -6,7 +6,8 @@ known_inodes   what the kernel below knows, for both
 attachment     options of a mount, its device, its end, for both
 mount_table    the kernel's table of mounts, and paths as it has them
 user_table     what umount(8) is told of a mount
-supervisor     what systemd is told when another process takes a mount
+supervisor     notifications to systemd: readiness, and the successor of a mount's daemon
+seal           makes the directory below a mount immutable
 unstored       what a client has not stored yet, told to commands
 orders         what cfs commands ask of a mount, for both
 callers        who a request comes from, with supplementary groups

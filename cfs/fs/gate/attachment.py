@@ -11,6 +11,7 @@ import errno
 import functools
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,8 @@ from cfs.net.log import LOG
 
 READAHEAD_KIB = 4096
 FUSE_CONF = Path("/etc/fuse.conf")
+KERNEL_FLAGS = {"noexec": 0x8, "nosymfollow": 0x100}
+"""Options that the kernel enforces without the daemon, with their flags of mount(2)."""
 _MNT_FORCE, _MNT_DETACH = 1, 2
 _BUSY = "Device or resource busy"
 
@@ -47,6 +50,8 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Device files here are devices, likewise."""
     exclusive: bool = False
     """Nobody else has the file system: the kernel may write back in its own time."""
+    kernel_flags: frozenset[str] = frozenset()
+    """Keys of `KERNEL_FLAGS`."""
     signals: bool = True
     """End on SIGTERM and SIGINT, everything committed. Without it whoever ends the process
     must unmount first: cancelled together with what `files` runs on, the mount cannot commit."""
@@ -62,7 +67,7 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
             words.add("ro")
         if self.noatime:
             words.add("noatime")
-        return words
+        return words | self.kernel_flags
 
 
 def device_of(mountpoint: str) -> str | None:
@@ -71,14 +76,40 @@ def device_of(mountpoint: str) -> str | None:
     return None if found is None else found.device
 
 
-async def raise_readahead(mountpoint: str, device: str | None) -> None:
-    """Let the kernel read ahead in large requests; only root may, and it is only faster."""
-    # the kernel sets its own figure when the connection is made: an answer proves that it was
+async def raise_readahead(
+    mountpoint: str, device: str | None, initialized: trio.Event | None = None
+) -> None:
+    """Let the kernel read ahead in large requests; only root may, and it is only faster.
+
+    The kernel sets its own figure at the reply to INIT. A binding that sees that reply passes
+    `initialized`; for the other one, an answer from the mount proves that it was sent.
+    """
     with contextlib.suppress(OSError):
-        await trio.to_thread.run_sync(os.statvfs, mountpoint, abandon_on_cancel=True)
+        if initialized is not None:
+            await initialized.wait()
+        elif not await trio.to_thread.run_sync(
+            call_own_mount, "os.statvfs(path)", mountpoint, abandon_on_cancel=True
+        ):
+            return
         if device is not None:
             knob = trio.Path(f"/sys/class/bdi/{device}/read_ahead_kb")
             await knob.write_text(str(READAHEAD_KIB))
+
+
+def call_own_mount(statement: str, path: str) -> bool:
+    """Run a Python statement about `path` in a child process; return whether it succeeded.
+
+    A daemon must never call its own mount, not even from a thread. Once it has read the request,
+    that thread waits uninterruptibly for the reply. If the daemon is killed then, the thread keeps
+    /dev/fuse open, and the mount hangs instead of failing. A child does not hold /dev/fuse.
+    """
+    program = f"import os, sys; path = sys.argv[1]; {statement}"
+    quiet = subprocess.DEVNULL
+    done = subprocess.run(  # noqa: S603 this interpreter and a fixed statement
+        [sys.executable, "-I", "-S", "-c", program, path],
+        stdin=quiet, stdout=quiet, stderr=quiet, check=False, start_new_session=True,
+    )  # fmt: skip
+    return done.returncode == 0
 
 
 def is_dead(mountpoint: str) -> bool:

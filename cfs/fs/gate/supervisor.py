@@ -1,13 +1,34 @@
-"""What systemd is told of a mount's process, when it started that: sd_notify(3)."""
+"""Notifications to systemd from a process that it started as a service: sd_notify(3).
+
+Without `NOTIFY_SOCKET` in the environment nothing is sent.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import socket
-from pathlib import Path
 
 VARIABLE = "NOTIFY_SOCKET"
+BACKGROUND = "CFS_BACKGROUND"
+"""Set for a process that another `cfs` command started: its readiness is not the service's."""
+
+
+def in_service() -> bool:
+    """Tell whether this process belongs to a service that takes notifications."""
+    return bool(os.environ.get(VARIABLE))
+
+
+def notify_ready() -> None:
+    """Report that the service has started, so that the units ordered after it may start."""
+    if BACKGROUND not in os.environ:
+        _notify("READY=1\nSTATUS=")
+
+
+def notify_status(status: str) -> None:
+    """Set the line that `systemctl status` shows."""
+    if BACKGROUND not in os.environ:
+        _notify(f"STATUS={' '.join(status.split())}")
 
 
 def name_successor(pid: int) -> None:
@@ -15,18 +36,14 @@ def name_successor(pid: int) -> None:
 
     Else systemd would take the end of this one for the end of the service, and unmount.
     """
+    _notify(f"MAINPID={pid}")
+
+
+def _notify(message: str) -> None:
     address = os.environ.get(VARIABLE, "")
     if not address:
         return
+    if address.startswith("@"):  # the abstract namespace
+        address = "\0" + address[1:]
     with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as to:
-        to.sendto(b"MAINPID=%d" % pid, address.replace("@", "\0", 1))
-
-
-def supervised(pid: int) -> dict[str, str]:
-    """Give what of a process's environment its successor needs to be known to systemd, too."""
-    try:
-        variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-    except OSError:
-        return {}
-    known = dict(os.fsdecode(one).split("=", 1) for one in variables if b"=" in one)
-    return {VARIABLE: known[VARIABLE]} if VARIABLE in known else {}
+        to.sendto(os.fsencode(message), address)

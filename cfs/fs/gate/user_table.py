@@ -4,7 +4,10 @@ Without one umount(8) asks statfs(2) for the type, which has no word for `fuse.c
 finds the type, and calls `/sbin/umount.fuse.cfs`, which returns when everything is stored. The line
 also names the client's directory, so that a mount whose daemon is gone leads to what that said.
 
-    SRC=… TARGET=… ROOT=/ OPTS=x-cfs.client=DIRECTORY      paths as in /proc/self/mountinfo
+    SRC=… TARGET=… ROOT=/ OPTS=_netdev,x-cfs.client=DIRECTORY    paths as in /proc/self/mountinfo
+
+systemd reads the line, too. Without `_netdev` it takes the mount for a local one, whatever fstab
+says, and unmounts it only after the network and this machine's nodes have stopped.
 
 libmount writes it, with its locks. Only root may; where there is no libmount, nobody reads it.
 """
@@ -28,8 +31,8 @@ _POINTER = ctypes.c_void_p
 _CLIENT = re.compile(rf"(?:OPTS=|,){re.escape(OPTION)}=([^, ]*)")
 
 
-def tell(mountpoint: str, source: str, directory: Path) -> None:
-    """Add the line of a mount, in place of those of earlier ones."""
+def tell(mountpoint: str, source: str, directory: Path, *, network: bool = True) -> None:
+    """Add the line of a mount, in place of those of earlier ones; `network` adds `_netdev`."""
     library = _library()
     if library is None or os.geteuid():
         return
@@ -39,7 +42,7 @@ def tell(mountpoint: str, source: str, directory: Path) -> None:
     library.mnt_fs_set_source(entry, os.fsencode(source))
     library.mnt_fs_set_target(entry, os.fsencode(mountpoint))
     library.mnt_fs_set_fstype(entry, b"fuse.cfs")
-    library.mnt_fs_set_options(entry, option.encode())
+    library.mnt_fs_set_options(entry, (f"_netdev,{option}" if network else option).encode())
     _update(library, None, entry)
     library.mnt_unref_fs(entry)
 

@@ -67,6 +67,7 @@ def test_an_interrupted_machine_goes_on_where_it_was(tmp_path, monkeypatch):
     assert [c.node.port for c in written] == [7201, 7301, 0]
     assert [c.storage.disks for c in written] == [(), (str(disk),), ()]
     assert [c.log.file for c in written] == [f"/log/{role}-cfs" for role in ROLES]
+    assert "on 2 or more machines, and there are 1;" in joining.storage_shortage(home.iterdir())
     with pytest.raises(Refused, match="name the directory above"):
         enrol_machine((), home / "meta", wanted)
 

@@ -78,7 +78,7 @@ async def serve_mount(
             nursery.start_soon(operations.replies.around.run)
             if options.signals:
                 await nursery.start(_end_on_signal, nursery.cancel_scope, mounted.write_back)
-            nursery.start_soon(raise_readahead, mountpoint, device)
+            nursery.start_soon(raise_readahead, mountpoint, device, operations.initialized)
             task_status.started()
             if door is not None:
                 await nursery.start(door.run, session.pause)

@@ -26,11 +26,12 @@ from pathlib import Path
 
 from cfs.core.errors import Refused
 from cfs.fs.gate import mount_table
-from cfs.fs.gate.attachment import MountOptions, detach, is_dead
+from cfs.fs.gate.attachment import KERNEL_FLAGS, MountOptions, call_own_mount, detach, is_dead
 
 DEVICE = "/dev/fuse"
 _MS_RDONLY, _MS_NOSUID, _MS_NODEV, _MS_NOATIME = 1, 2, 4, 1024
 _FUSERMOUNT = "fusermount3"
+_SYNCFS = "import ctypes; ctypes.CDLL(None).syncfs(os.open(path, os.O_RDONLY))"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -59,11 +60,8 @@ class Mountpoint:
         """
         for path in (*(mount.point for mount in mount_table.below(self.path)), self.path):
             with contextlib.suppress(OSError):
-                directory = os.open(path, os.O_RDONLY)
-                try:
-                    _libc.syncfs(directory)
-                finally:
-                    os.close(directory)
+                if not call_own_mount(_SYNCFS, path):
+                    call_own_mount(_SYNCFS, path)  # a SIGTERM to all processes may have hit it
             if path != self.path:
                 with contextlib.suppress(OSError, Refused):
                     detach(path, lazily=True)
@@ -119,6 +117,7 @@ def _mount(path: str, options: MountOptions) -> int:
         flags |= _MS_NOATIME if options.noatime else 0
         flags |= 0 if options.suid else _MS_NOSUID
         flags |= 0 if options.dev else _MS_NODEV
+        flags |= sum(KERNEL_FLAGS[name] for name in options.kernel_flags)
         _mount_2(options.name, path, flags, ",".join(words))
     except BaseException:
         os.close(device)

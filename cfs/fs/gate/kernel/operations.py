@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 
+import trio
+
 from cfs.fs.client.files import Files
 from cfs.fs.gate.invalidate import Invalidator
 from cfs.fs.gate.kernel.attributes import Attributes
@@ -36,6 +38,8 @@ class Operations:
         self._controls = Controls(replies)
         self.flags = 0
         """What was agreed on."""
+        self.initialized = trio.Event()
+        """Waiters run once INIT has been answered."""
 
     def restore(self, state: State) -> None:
         """Go on with what another process gave the kernel below."""
@@ -47,6 +51,7 @@ class Operations:
     def agreed(self, flags: int) -> None:
         """Take in what kernel and daemon have agreed on."""
         self.flags = flags
+        self.initialized.set()
         replies, contents = self.replies, self._contents
         permissions = replies.permissions
         permissions.kernel_strips_group_id = bool(flags & Init.ALLOW_IDMAP)  # Linux 6.0 and 6.12

@@ -253,7 +253,10 @@ class ClusterView:
         if not answered and failure is not None:
             refused = failure.is_turned_away
             cure = "join anew, in an empty directory" if refused else "see that they run"
-            raise Unavailable(f"no meta node gave the cluster map: {failure}; {cure}")
+            raise Unavailable(
+                f"no meta node gave the cluster map: {failure}; {cure}",
+                refused=refused, outdated=failure.is_outdated,
+            )  # fmt: skip
 
     def _index(self) -> None:
         self._nodes = {n.node_id: n for n in self._map.nodes}
