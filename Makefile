@@ -12,7 +12,7 @@ SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites setup packages test check bench acceptance crash chaos soak clean man offers lock
+.PHONY: up down sites setup packages test check bench acceptance guests crash chaos soak clean man offers lock
 
 setup: packages $(VENV)/.installed
 
@@ -66,6 +66,11 @@ test: setup $(VENV)/clients/.installed
 acceptance: setup $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	CFS_FULL_SIZE=1 $(BIN)/pytest tests/system tests/upgrade
+
+# The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
+guests: setup
+	@sh packaging/packages.sh guests
+	CFS_FULL_SIZE=1 $(BIN)/pytest -m acceptance tests/guests
 
 # Crash consistency, every crash of every sequence: hours. Interrupted and begun again, it goes on.
 crash: $(VENV)/.installed

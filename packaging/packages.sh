@@ -1,9 +1,10 @@
 #!/bin/sh
-# Install the Debian packages CFS needs, with `test` also what its tests use; silent when they are
-# there. Uses sudo when not root.
+# Install the Debian packages CFS needs, with `test` also what its tests use, with `guests` what
+# builds and boots the containers of tests/guests; silent when they are there. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
+[ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 

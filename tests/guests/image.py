@@ -1,0 +1,65 @@
+"""The base image of the guests: a minimal Debian with systemd and Python, without CFS.
+
+It is of this machine's Debian release and comes from the package sources that apt uses here. It is
+built once for each list of packages and kept in `$XDG_CACHE_HOME/cfs/guests`, which may be deleted
+at any time. `python -m tests.guests.image` builds it and prints its path.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import platform
+import shutil
+import subprocess
+from pathlib import Path
+
+PACKAGES = (
+    "dbus", "fuse3", "iproute2", "mount", "procps", "psmisc", "python3", "systemd", "systemd-sysv",
+)  # fmt: skip
+BUILD_S = 1800
+
+
+def base_image(extra_packages: tuple[str, ...] = ()) -> Path:
+    """Return the root directory of the image, building it if needed. Callers must not change it."""
+    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    packages = ",".join(sorted({*PACKAGES, *extra_packages}))
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "cfs", "guests")
+    cache.mkdir(mode=0o700, parents=True, exist_ok=True)
+    image = cache / f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}"
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not image.exists():
+            _build(image, release, packages)
+    return image
+
+
+def _build(image: Path, release: str, packages: str) -> None:
+    partial = image.with_suffix(".partial")
+    if partial.exists():
+        shutil.rmtree(partial)
+    # The private mount namespace takes the build's /proc and /dev with it, however the build ends.
+    command = [
+        "unshare", "--mount", "mmdebstrap", "--quiet", "--mode=root", "--variant=apt",
+        f"--include={packages}", '--aptopt=Acquire::Check-Valid-Until "false"',
+        release, partial, *_sources(release),
+    ]  # fmt: skip
+    subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=BUILD_S)
+    partial.rename(image)
+
+
+def _sources(release: str) -> list[str]:
+    """Return this machine's apt sources for the release, as lines of sources.list(5)."""
+    command = [
+        "apt-get", "indextargets", "--no-release-info", "--format", "$(RELEASE) $(REPO_URI)",
+        "Created-By: Packages", "Component: main", f"Release: {release}",
+    ]  # fmt: skip
+    listed = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+    addresses = dict.fromkeys(line.split()[1] for line in listed.splitlines())
+    assert addresses, f"apt has no source for {release} main; see 'apt-get indextargets'"
+    return [f"deb {address} {release} main" for address in addresses]
+
+
+if __name__ == "__main__":
+    print(base_image())
