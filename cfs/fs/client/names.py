@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
 import structlog
+import trio
 from msgspec.structs import replace
 
 from cfs.core.api import meta
@@ -460,12 +461,13 @@ class Names:
         """Put a note into the trash, by way of a directory; see `link_notes`."""
         client = self.client
         note = link_notes.temporary_name(client.session.id, client.clock.time_ns())
-        await self.create(
-            directory, note, link_notes.MODE, rdev=link_notes.MARK, target=link.target()
-        )
         op = meta.Unlink(parent=directory, name=note)
-        if not await client.local.unlink(op, client.deadline()):
-            await self._remove(op)
+        with trio.CancelScope(shield=True):  # an interrupted caller must not leave the link there
+            await self.create(
+                directory, note, link_notes.MODE, rdev=link_notes.MARK, target=link.target()
+            )
+            if not await client.local.unlink(op, client.deadline()):
+                await self._remove(op)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
         """See `unlink`: True when it is removed."""
