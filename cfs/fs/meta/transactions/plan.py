@@ -239,7 +239,7 @@ async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
         return made
     await _check_move(space, op, one.ino, other.ino)
     apart = op.parent != op.new_parent
-    place, tree_of_one = await _trees(space, op, one.ino)
+    project, tree_of_one = await _trees(space, op, one.ino)
     _, tree_of_other = await _trees(space, op, other.ino)
     trees = {one.ino: tree_of_one, other.ino: tree_of_other}
     chain: dict[int, int] = {}
@@ -260,7 +260,7 @@ async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
             kind=comes.kind,
             replaces=goes.ino,
             exchange=True,
-            project=place,
+            project=project,
         )
         made.add(parent, attach)
     made.order = [made.order[0], made.order[2], made.order[3], made.order[1]]

@@ -104,6 +104,24 @@ def test_a_plan_heeds_which_inode_must_have_a_name(op):
     assert error.value.errno == errno.ESTALE
 
 
+def test_entries_of_different_shards_are_exchanged():
+    async def test(world, a, b):
+        homes = await directories(world, a)
+        here, there = homes[1], homes[2]
+        one, *_ = await world.mutate(a, 1, 1, create(here, b"one"))
+        two, *_ = await world.mutate(a, 1, 2, create(there, b"two"))
+        op = meta.Rename(
+            parent=here, name=b"one", new_parent=there, new_name=b"two", flags=EXCHANGE
+        )
+        with trio.fail_after(5):
+            await world.mutate(a, 1, 2, op)
+        for shard, parent, name, attr in ((1, here, b"one", two), (2, there, b"two", one)):
+            request = meta.Lookup(shard=shard, session=0, parent=parent, name=name, lease=False)
+            assert (await world.ask(b, "meta.lookup", request)).entry.ino == attr.ino
+
+    run(test)
+
+
 def test_a_name_that_was_replaced_meanwhile_is_not_absent():
     async def test(world, a, b):
         homes = await directories(world, a)
