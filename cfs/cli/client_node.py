@@ -45,6 +45,8 @@ class ClientNode:
         self.is_known = False
         """`files` is there."""
         self._others: list[Files] = []
+        self.also_show: list[Callable[[Page], None]] = []
+        """Services that start later in this process add their metrics here."""
         self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
 
     async def start(
@@ -81,11 +83,12 @@ class ClientNode:
 
         def show_all(page: Page) -> None:
             if self.is_known:
-                clients.client(page, self.files)
-            show(page)
+                clients.client(page, self.files, self._others)
+            for each in (show, *self.also_show):
+                each(page)
 
         def ailment() -> str:
-            return clients.ailment(self.files if self.is_known else None)
+            return clients.ailment(self.files if self.is_known else None, self._others)
 
         await self.process.observe(nursery, show_all, ailment, patience_s=patience_s)
 

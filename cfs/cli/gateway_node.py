@@ -127,9 +127,9 @@ async def serve_beside(node: ClientNode, sock: socket.socket, stopped: trio.Even
     """Serve S3 on a socket that listens, from the process of a mount, until it is to end."""
     async with trio.open_nursery() as nursery:
         files = await node.another(nursery)
-        await serve_s3(
-            node.process, files, partial(Service.serve, sockets=[sock]), stopped, stop_s=1.0
-        )
+        meter, listen = Meter(), partial(Service.serve, sockets=[sock])
+        node.also_show.append(partial(clients.s3, meter=meter))
+        await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
         nursery.cancel_scope.cancel()
 
 

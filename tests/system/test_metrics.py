@@ -61,6 +61,18 @@ def test_every_process_shows_itself_and_a_mount_does_after_a_remount(watched):
     assert until(written, seconds=10, what="the new daemon does not answer") == 10
 
 
+def test_the_s3_address_of_a_mount_has_its_figures(watched):
+    cluster, addresses = watched
+
+    def status():
+        with contextlib.suppress(OSError):  # after a remount the new daemon is about to listen
+            return get((cluster.state / "client/s3").read_text().strip())[0]
+        return None
+
+    assert until(status, seconds=60, what="S3 does not answer") == 403
+    assert figure(addresses["client"], 'cfs_s3_errors_total{status="403"}') >= 1
+
+
 @pytest.fixture
 def prometheus(watched, tmp_path):
     """Watch the cluster, as `cfs up` has configured it, only faster; give its address."""

@@ -39,6 +39,7 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import GOODBYE_S, Session
+from cfs.fs.data.waits import Waits
 from cfs.net.ports import EagerCalls, WallClock
 from cfs.net.tasks import try_start
 
@@ -80,6 +81,7 @@ class Client:
         self.clock = clock
         self.fetches = fetcher
         self.uploads = uploader
+        self.read_waits = Waits()
         self.kernel: Kernel = NoKernel()
         self.inodes = Inodes(self.limits.inodes)
         self.fences = Fences()

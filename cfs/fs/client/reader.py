@@ -107,13 +107,14 @@ class Reader:
         if not length:
             return b""
         deadline = self.client.deadline()
-        while True:
-            try:
-                return await self.client.fetches.read(tiles, offset, length)
-            except Retryable:
-                if trio.current_time() >= deadline:
-                    raise
-            await trio.sleep(FETCH_PAUSE_S)
+        with self.client.read_waits.waiting():
+            while True:
+                try:
+                    return await self.client.fetches.read(tiles, offset, length)
+                except Retryable:
+                    if trio.current_time() >= deadline:
+                        raise
+                await trio.sleep(FETCH_PAUSE_S)
 
     # --- where the bytes are
 

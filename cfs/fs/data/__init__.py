@@ -12,6 +12,7 @@
     fragments  byte ranges of segments, healthy or degraded
     nodes      which storage nodes are worth asking now
     fragment_client  the storage calls, typed, and what is needed of the pool
+    waits      how long operations have waited for storage nodes
     budget     a bound in bytes, first come first served
 
 Formats and mathematics are in `cfs.core.data`, `cfs.core.code` and `cfs.core.segment`.

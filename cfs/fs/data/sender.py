@@ -36,6 +36,7 @@ from cfs.core.ids import SegmentId, SessionId, make_segment_id
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
+from cfs.fs.data.waits import Waits
 from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
@@ -107,12 +108,17 @@ class Sender:
         self._sequence = 0
         self._say_at = 0.0
         self.counters = SendCounters()
+        self.waits = Waits()
 
     async def send(self, chunks: Sequence[Sealed], *, repair: bool = False) -> list[ChunkRef]:
         """Store the chunks as one segment, and give their references in order once it is durable.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
         """
+        with self.waits.waiting():
+            return await self._send(chunks, repair=repair)
+
+    async def _send(self, chunks: Sequence[Sealed], *, repair: bool) -> list[ChunkRef]:
         blob_bytes = sum(len(chunk.blob) for chunk in chunks)
         length = container.built_length(len(chunks), blob_bytes)
         raw = sum(chunk.raw for chunk in chunks)

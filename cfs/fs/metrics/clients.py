@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from cfs.fs.client.files import Files
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
@@ -13,15 +15,21 @@ from cfs.fs.metrics.process import STARTING
 
 SILENT_S = 5.0
 """A change of leader takes half of that."""
+STORAGE_S = 15.0
+"""Working around one storage node that hangs takes a timeout of 5 to 10 s."""
+BUSY_S = 1.0
+"""A shorter wait for storage nodes is ordinary work, and does not count as silence."""
 
 
-def client(page: Page, files: Files) -> None:
-    """Show whatever has files: a mount, a gateway."""
+def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
+    """Show whatever has files: a mount, a gateway. Waits of `others` in the process count too."""
     parts = files.client
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
     assert isinstance(uploader, Uploader)
-    page.put(table.SILENT, parts.session.silent_s())
+    page.put(
+        table.SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in (files, *others))
+    )
     page.put(table.DIRTY, parts.buffer.used)
     page.put(table.LOST, len(parts.ownership.losses))
     page.put(table.CACHED, len(parts.inodes))
@@ -52,11 +60,25 @@ def s3(page: Page, meter: S3Meter) -> None:
         page.put(table.S3_ERRORS, count, str(status))
 
 
-def ailment(files: Files | None) -> str:
+def ailment(files: Files | None, others: Sequence[Files] = ()) -> str:
     """Say why file operations wait; empty: they do not."""
     if files is None:
         return STARTING
-    silent_s = files.client.session.silent_s()
-    if silent_s < SILENT_S:
-        return ""
-    return f"the cluster has not answered for {silent_s:.0f} s: file operations wait"
+    silent_s = max(map(_metadata_wait_s, (files, *others)))
+    if silent_s >= SILENT_S:
+        return f"the cluster has not answered for {silent_s:.0f} s: file operations wait"
+    silent_s = max(map(_storage_wait_s, (files, *others)))
+    if silent_s >= STORAGE_S:
+        return f"storage nodes have not answered for {silent_s:.0f} s: reads or writes wait"
+    return ""
+
+
+def _metadata_wait_s(files: Files) -> float:
+    return files.client.session.silent_s()
+
+
+def _storage_wait_s(files: Files) -> float:
+    uploader = files.client.uploads
+    assert isinstance(uploader, Uploader)
+    wait_s = max(uploader.sender.waits.longest_s(), files.client.read_waits.longest_s())
+    return wait_s if wait_s >= BUSY_S else 0.0

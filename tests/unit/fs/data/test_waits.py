@@ -1,0 +1,44 @@
+"""A client whose reads or writes wait for storage nodes says so in `/health`."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import trio
+from storage_twin import Cluster, noise, run
+
+from cfs.core.api.cluster import Profile
+from cfs.fs.client.reader import Reader
+from cfs.fs.data.uploader import Run
+from cfs.fs.data.waits import Waits
+from cfs.fs.metrics.clients import STORAGE_S, ailment
+
+
+def test_health_fails_while_a_write_or_a_read_waits_and_recovers_with_it() -> None:
+    cluster = Cluster(3, Profile(2, 1))
+    data = noise(300_000)
+
+    async def main() -> None:
+        client = SimpleNamespace(
+            uploads=cluster.uploader(), fetches=cluster.fetcher(), read_waits=Waits(),
+            session=SimpleNamespace(silent_s=lambda: 0.0), deadline=lambda: float("inf"),
+        )  # fmt: skip
+        files = SimpleNamespace(client=client)
+        [extents] = await client.uploads.write([Run(0, data)])
+        for operation in (
+            lambda: client.uploads.write([Run(0, noise(300_000, 2))]),
+            lambda: Reader._fetch(files, extents, 0, len(data)),
+        ):
+            for node in cluster.nodes.values():
+                node.down = True
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(operation)
+                await trio.sleep(STORAGE_S / 2)
+                assert ailment(files) == ""
+                await trio.sleep(STORAGE_S)
+                assert ailment(files).startswith("storage nodes have not answered for 2")
+                for node in cluster.nodes.values():
+                    node.down = False
+            assert ailment(files) == ""
+
+    run(main)
