@@ -93,7 +93,10 @@ cfs site discard /home/ann/notes.txt
 cfs site forget site-b
 cfs site invite site-b
 cfs site list
+cfs site pause
+cfs site resume
 cfs site status
+cfs site throttle 20M
 cfs snapshot create before-upgrade /cfs/home
 cfs snapshot delete before-upgrade
 cfs snapshot diff /cfs/home before-upgrade

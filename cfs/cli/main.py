@@ -61,6 +61,8 @@ def tree(word: str = "") -> typer.Typer:
             app.add_typer(importlib.import_module(f"cfs.cli.{name}").app, name=name)
     if word == "node" or not one:
         importlib.import_module("cfs.cli.lost")  # adds itself to `node`
+    if word == "site" or not one:
+        importlib.import_module("cfs.cli.site_replication")  # adds itself to `site`
     for name, module in COMMANDS.items():
         if name == word or not one:
             found = importlib.import_module(f"cfs.cli.{module}")

@@ -22,7 +22,7 @@ from cfs.cli.client_node import connect
 from cfs.cli.configuration import Configuration, NodeSection, write_configuration
 from cfs.cli.process import Process
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.api.insight import ExportState, ExportStateReply
+from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import (
     CfsError,
@@ -208,6 +208,11 @@ class Incoming:
         self._request = msgspec.structs.replace(request, sequence=request.sequence + 1)
         self._ended = answer.end
         return bytes(piece) if piece or not request.sequence else None
+
+    async def keep_open(self) -> None:
+        """Tell the other site that the stream is still wanted."""
+        request = msgspec.structs.replace(self._request, sequence=KEEP_OPEN)
+        await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
 
 
 class SiteLink:

@@ -29,7 +29,7 @@ from cfs.cli.screen import Console, one_line
 from cfs.cli.taking_over import Rate, take_over
 from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
-from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
+from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
 from cfs.core.errors import NotFound
 from cfs.core.ids import ROOT_INO
 from cfs.core.root.snapshots import PERIODS_S
@@ -47,24 +47,32 @@ Name = Annotated[str, typer.Argument(help="Name of the snapshot.")]
 Below = Annotated[
     Path | None, typer.Argument(help="A directory on a mount; else everything.", parser=Path)
 ]
+Local = Annotated[
+    bool,
+    typer.Option("--local", help="Keep at this site only, out of the other site's reach."),
+]
 
 
 @app.command()
 def create(
     name: Name,
     path: Below = None,
+    local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Take a snapshot of everything, or of one directory and all below it.
 
-    It shows one moment of all of it, with what every client had written until then.
+    It shows one moment of all of it, with what every client had written until then. At a
+    secondary site the snapshot is always local.
     """
     scope, inside = _scope(path)
-    ask_admin(directory, admin.SnapshotCreate(name=name, scope=scope, path=inside))
+    request = admin.SnapshotCreate(name=name, scope=scope, path=inside, local=local)
+    local = ask_admin(directory, request).local
     shown = one_line(name)
-    said = f"took {shown}; look at it in {SNAPSHOTS}/{shown} of any directory it is of"
-    report("created", said, as_json=as_json, name=name, path=inside)
+    where = " at this site only" if local else ""
+    said = f"took {shown}{where}; look at it in {SNAPSHOTS}/{shown} of any directory it is of"
+    report("created", said, as_json=as_json, name=name, path=inside, local=local)
 
 
 @app.command("list")
@@ -80,11 +88,14 @@ def list_snapshots(
     inside = "/" if path is None else label_of(place_of(path).inside)
     reply: GetSnapshotsReply = ask_root(directory, "root.snapshots", GetSnapshots())
     snapshots = [one for one in reply.snapshots if related(one.path, inside)]
+    if any(is_local(one.epoch) for one in snapshots):  # the two kinds come one after the other
+        snapshots.sort(key=lambda one: one.created_ms)
     found = ask_admin(directory, admin.ScheduleList()).schedules
     schedules = [one for one in found if related(one.path, inside)]
     if as_json:
         plain = [
             {"name": s.name, "path": s.path, "created_ms": s.created_ms, "schedule": s.schedule}
+            | {"local": is_local(s.epoch)}
             for s in snapshots
         ]
         planned = [admin.plain(one) for one in schedules]
@@ -95,14 +106,14 @@ def list_snapshots(
         table.add_column(column, no_wrap=column != "of")
     for one in snapshots:
         taken = datetime.fromtimestamp(one.created_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S Z")
-        table.add_row(
-            one_line(one.name), one_line(one.path), taken, one.schedule.split("/")[0] or "hand"
-        )
+        by = (one.schedule.split("/")[0] or "hand") + (", local" if is_local(one.epoch) else "")
+        table.add_row(one_line(one.name), one_line(one.path), taken, by)
     console = Console(width=WIDTH)
     console.print(table)
     for plan in schedules:
         kept = ",".join(f"{period}={count}" for period, count in plan.keep.items())
-        console.print(f"schedule of {one_line(plan.path)}: {kept}", soft_wrap=True)
+        kind = "local schedule" if plan.local else "schedule"
+        console.print(f"{kind} of {one_line(plan.path)}: {kept}", soft_wrap=True)
 
 
 @app.command()
@@ -123,15 +134,24 @@ def schedule(
         str, typer.Option("--keep", help="hourly=24,daily=7 (minutely, weekly too), or none.")
     ],
     path: Below = None,
+    local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Take snapshots by themselves, and delete those that are too many."""
+    """Take snapshots by themselves, and delete those that are too many.
+
+    At a secondary site the schedule is always local.
+    """
     kept = _parse_keep(keep)
     scope, inside = _scope(path)
-    ask_admin(directory, admin.SnapshotSchedule(scope=scope, path=inside, keep=kept))
+    request = admin.SnapshotSchedule(scope=scope, path=inside, keep=kept, local=local)
+    done = ask_admin(directory, request)
     said = f"keeps {keep}" if kept else "takes none any more; those there are stay"
-    report("scheduled", said, as_json=as_json, path=inside, keep=kept)
+    if done.local:
+        said = f"the local schedule {said}"
+    if done.local_remains:
+        said += "; the local schedule is unchanged (use --local for it)"
+    report("scheduled", said, as_json=as_json, path=inside, keep=kept, local=done.local)
 
 
 @app.command()

@@ -41,6 +41,8 @@ TABLE = {
 }
 SITES = 2
 """Another site can follow from this one on."""
+SITE_CONTROLS = 4
+"""Local snapshots, pausing and throttling of replication, and eviction at a full secondary."""
 JOURNALS = 3
 """Metadata nodes keep journal records from this one on."""
 REMEDY = "install the release that the other nodes run (cfs status)"

@@ -208,6 +208,7 @@ def _check_shard(kv: MemoryStore, inodes: dict[int, r.Inode], *, unlocked: bool)
         assert allocated == inode.allocated
         logical += allocated
     _check_versions(kv, references, marks)
+    _check_local_versions(kv, references)
     assert {k: r.COUNT.decode(v).extents for k, v in _all(kv, b"r")} == dict(references)
     stored = {k: r.MARK.decode(v) for k, v in _all(kv, b"n")}
     of_versions = {k[1:]: c for k, c in marks.items() if k[:1] == b"N"}
@@ -313,6 +314,19 @@ def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[
                 marks[keys.kept_inline(tile.inline_id, ino)] += 1
     counted = {k: r.COUNT.decode(v).extents for k, v in _all(kv, b"N")}
     assert counted == {k: c for k, c in marks.items() if k[:1] == b"N"}
+
+
+def _check_local_versions(kv: MemoryStore, references: Counter[bytes]) -> None:
+    """Check the index of what is saved for local snapshots; add what its pages refer to."""
+    assert {k[5:] + k[1:5] for k, _ in _all(kv, b"j")} == {k[1:] for k, _ in _all(kv, b"v")}
+    for key, value in _all(kv, b"ve"):
+        (ino, offset), tiles = keys.page_position(key), list[Extent]()
+        if value:
+            pages.decode_into(tiles, offset, value)
+        for tile in tiles:
+            if tile.kind is ExtentKind.CHUNK:
+                bucket = keys.KEPT | tile.offset >> keys.BUCKET_SHIFT
+                references[keys.reference(tile.segment, ino, bucket)] += 1
 
 
 def _all(kv: MemoryStore, kind: bytes) -> Any:

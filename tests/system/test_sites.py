@@ -221,7 +221,7 @@ def test_one_follows_and_takes_over_and_back(sites):
         (b.mount / "new").touch()
     assert raised.value.errno == errno.EROFS
 
-    for words in (("key", "rotate"), ("trash", "keep", "1d"), ("snapshot", "create", "mine")):
+    for words in (("key", "rotate"), ("trash", "keep", "1d"), ("snapshot", "delete", "mine")):
         assert "site-b follows site-a" in refused(*words, "--dir", b.state / "admin")
     assert "repair it there" in refused("admin", "fsck", "--repair", "--dir", b.state / "admin")
 

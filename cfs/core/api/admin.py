@@ -514,6 +514,7 @@ class Taken(msgspec.Struct, frozen=True, kw_only=True):
 
     epoch: int
     created_ms: int
+    local: bool = False
 
 
 class SnapshotCreate(Request[Taken], frozen=True, kw_only=True):
@@ -523,6 +524,8 @@ class SnapshotCreate(Request[Taken], frozen=True, kw_only=True):
     scope: int = ROOT_INO
     """The inode of the directory that it is of."""
     path: str = "/"
+    local: bool = False
+    """Keep it at this site alone. At a secondary every new snapshot is local."""
 
 
 class SnapshotDelete(Request[Done], frozen=True, kw_only=True):
@@ -535,6 +538,9 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True):
     """How many snapshots are kept of each period."""
 
     keep: dict[str, int]
+    local: bool = False
+    local_remains: bool = False
+    """A replicated schedule was set or removed, and the directory has a local one as well."""
 
 
 class SnapshotSchedule(Request[Kept], frozen=True, kw_only=True):
@@ -544,6 +550,8 @@ class SnapshotSchedule(Request[Kept], frozen=True, kw_only=True):
     path: str = "/"
     keep: dict[str, int]
     """How many of which: `hourly`, `daily`...; empty: no schedule any more."""
+    local: bool = False
+    """As in `SnapshotCreate`."""
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -552,6 +560,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     scope: int
     path: str
     keep: dict[str, int]
+    local: bool = False
 
 
 class Schedules(msgspec.Struct, frozen=True, kw_only=True):
@@ -872,10 +881,24 @@ class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
     behind_ms: int | None = None
     said: str
     """The same for people; empty when there is nothing to say."""
+    paused: bool = False
+    """Replication is paused, at either site."""
+    rate: int = 0
+    """The rate limit in force, in bytes a second; 0: none."""
+    full: bool = False
+    """The secondary has no space for the next recovery point."""
 
 
 class SiteStatus(Request[SiteStanding], frozen=True, kw_only=True):
     """Tell how far the sites are apart."""
+
+
+class SiteReplication(Request[SiteStanding], frozen=True, kw_only=True):
+    """Pause, resume or throttle replication; None leaves a control as it is. Raises Refused."""
+
+    paused: bool | None = None
+    rate: int | None = None
+    """Bytes a second; 0: no limit."""
 
 
 class SiteInvite(Request[Token], frozen=True, kw_only=True):
@@ -1051,6 +1074,7 @@ COMMANDS: tuple[Command, ...] = (
     _row("upgrade_status", UpgradeStatus, Standing),
     _row("upgrade_finish", UpgradeFinish, Standing),
     _row("site_status", SiteStatus, SiteStanding),
+    _row("site_replication", SiteReplication, SiteStanding),
     _row("site_invite", SiteInvite, Token),
     _row("site_failover", SiteFailover, Writer),
     _row("site_failback", SiteFailback, JobId),

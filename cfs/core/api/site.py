@@ -52,6 +52,14 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """It has an identity at the other site."""
     safe_failback: bool = False
     """It obeys the options of `GiveBack` and answers `GetSettings`; older releases do neither."""
+    paused: bool = False
+    """An operator of this site has paused replication."""
+    rate: int = 0
+    """This site's limit for replication, in bytes a second; 0: none."""
+    full: bool = False
+    """It is a secondary without space for the next recovery point."""
+    trouble: str = ""
+    """Of a secondary: the error that ended its last pass."""
 
 
 class Yield(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

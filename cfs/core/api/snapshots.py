@@ -14,6 +14,13 @@ import msgspec
 OF_FAILBACK = "failback-"
 """Begins the names of the snapshots that a failback takes. One of them has the path `/` and, as its
 scope, a copy of the other site's root directory: `/.snapshots/NAME` shows that copy."""
+LOCAL = 1 << 31
+"""Set in the epoch of a local snapshot: one that belongs to this site and is not replicated."""
+
+
+def is_local(epoch: int) -> bool:
+    """Tell whether an epoch is that of a local snapshot."""
+    return epoch >= LOCAL
 
 
 class Stage(enum.IntEnum):

@@ -51,6 +51,7 @@ transactions  two-phase commit across shards
 steps         the steps of a transaction: check, hold, apply, release
 intents       what is remembered of transactions
 mirror        a shard that follows the one of another site; `mirror_commands`
+local_snapshots  snapshots of one site, beneath the replicated records
 name_filter   many names in little room
 locks         locks and pins of transactions
 file_locks    flock and POSIX byte ranges

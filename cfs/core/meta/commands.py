@@ -39,6 +39,10 @@ others the `Result` (see `results`) named beside it, or `Failed` with an error a
     Unstage       Shown             some of them are forgotten
     Follow        Done              the shard changes by what another site sends alone
     Lead          Done              the shard is written to here
+    Evict         Scanned           a full secondary releases data that the primary has deleted
+    TakeLocalSnapshot  Done         what is current now is a snapshot of this site alone
+    DropLocalSnapshot  Scanned      a local snapshot is gone, and some of its versions
+    PurgeRetired  Scanned           local snapshots hold less inline data of retired keys
 """
 
 from __future__ import annotations
@@ -56,10 +60,14 @@ from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.keeping import DropLocalSnapshot as DropLocalSnapshot
 from cfs.core.meta.keeping import DropSnapshot as DropSnapshot
 from cfs.core.meta.keeping import EmptyTrash as EmptyTrash
+from cfs.core.meta.keeping import PurgeRetired as PurgeRetired
 from cfs.core.meta.keeping import SetTrash as SetTrash
+from cfs.core.meta.keeping import TakeLocalSnapshot as TakeLocalSnapshot
 from cfs.core.meta.keeping import TakeSnapshot as TakeSnapshot
+from cfs.core.meta.mirror_commands import Evict as Evict
 from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
 from cfs.core.meta.mirror_commands import Show as Show
@@ -389,6 +397,10 @@ Command: TypeAlias = (
     | Stage
     | Show
     | Unstage
+    | Evict
+    | TakeLocalSnapshot
+    | DropLocalSnapshot
+    | PurgeRetired
     | Follow
     | Lead
 )

@@ -20,13 +20,14 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.ids import SERIAL_BITS, Ino, ShardId, SiteId, make_ino, serial_of
 from cfs.core.kv import Writer
-from cfs.core.meta import keys, versions
+from cfs.core.meta import keys, local_snapshots, versions
 from cfs.core.meta.ledger import Ledger
 from cfs.core.meta.records import (
     COUNT,
     INLINE,
     INODE,
     MARK,
+    PAGE,
     PRESENT,
     STATE,
     Count,
@@ -48,6 +49,7 @@ class Draft:
         value = kv.get(keys.STATE)
         self.state = State() if value is None else STATE.decode(value)
         self._saved = copy.copy(self.state)
+        self.local = local_snapshots.read(kv)
         self._time_ns = time_ns
         self._changes: dict[bytes, bytes | None] = {}
         self._known: dict[int, Inode | None] = {}
@@ -75,6 +77,8 @@ class Draft:
         Not `changed`: only its answer is recorded, the namespace is as it was.
         """
         uses = self.ledger.look(self, self._inodes)
+        if self.local.numbers:
+            self._save_for_local_snapshots()
         if self.state.snapshots:
             self._keep_versions()
         since, put, delete = self.state.epoch, self.kv.put, self.kv.delete
@@ -253,6 +257,17 @@ class Draft:
         key = (segment, ino, bucket)
         self._references[key] = self._references.get(key, 0) + difference
 
+    def refer_page(self, key: bytes, page: bytes, difference: int) -> None:
+        """Count the segments that a stored page refers to; the key may be a live or a kept one."""
+        ino, offset = keys.page_position(key)
+        kept = keys.KEPT if key.startswith(keys.KEPT_PAGES) else 0
+        decoded = PAGE.decode(page)
+        for tile in decoded.tiles:
+            if tile.kind == 1:
+                bucket = kept | offset >> keys.BUCKET_SHIFT
+                self.refer(decoded.segments[tile.ref].segment, ino, bucket, difference)
+            offset += tile.length
+
     def mark(self, inline_id: int, ino: int, difference: int) -> None:
         """Count extents that refer to an inline chunk, more or fewer."""
         key = (inline_id, ino)
@@ -262,6 +277,20 @@ class Draft:
         """Count tiles of kept pages that refer to an inline chunk, more or fewer."""
         key = (inline_id, ino)
         self._kept[key] = self._kept.get(key, 0) + difference
+
+    def _save_for_local_snapshots(self) -> None:
+        for ino, inode in self._inodes.items():
+            local_snapshots.save(self, keys.inode(ino), removed=inode is None)
+        for key, value in self._changes.items():
+            if key not in self._repacked:
+                local_snapshots.save(self, key, removed=value is None)
+        if not self.state.snapshots:
+            self._repacked.clear()
+
+    def _delete_inline(self, ino: int, inline_id: int) -> None:
+        key = keys.inline(ino, inline_id)
+        local_snapshots.save(self, key, removed=True)
+        self.kv.delete(key)
 
     def _keep_versions(self) -> None:
         for ino in self._inodes:
@@ -316,7 +345,7 @@ class Draft:
             else:
                 kv.delete(key)
                 if kv.get(keys.kept_inline(inline_id, ino)) is None:
-                    kv.delete(keys.inline(ino, inline_id))
+                    self._delete_inline(ino, inline_id)
                     self.state.inline_bytes -= mark.stored
         self._marks.clear()
 
@@ -335,7 +364,7 @@ class Draft:
                 inline = kv.get(keys.inline(ino, inline_id))
                 assert inline is not None
                 self.state.inline_bytes -= len(INLINE.decode(inline).sealed)
-                kv.delete(keys.inline(ino, inline_id))
+                self._delete_inline(ino, inline_id)
         self._kept.clear()
 
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator
 
+from cfs.core.api.snapshots import is_local
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader
-from cfs.core.meta import keys, versions
+from cfs.core.meta import keys, local_snapshots, versions
 from cfs.core.meta.records import STATE, since_of
 
 
@@ -70,8 +71,10 @@ class Past:
             yield held
 
 
-def past(kv: Reader, epoch: int) -> Past:
+def past(kv: Reader, epoch: int) -> Reader:
     """Give a snapshot's records. Raises ESTALE when it is not here (any more)."""
+    if is_local(epoch):
+        return local_snapshots.View(kv, epoch)
     value = kv.get(keys.STATE)
     if value is None or epoch not in STATE.decode(value).snapshots:
         raise FsError(errno.ESTALE, f"snapshot {epoch} is gone")

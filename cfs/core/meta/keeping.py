@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import msgspec
+
+from cfs.core.levels import SITE_CONTROLS
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
@@ -15,6 +19,35 @@ class DropSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, t
     """Delete a snapshot; one not taken here is refused for ever."""
 
     epoch: int
+
+
+class TakeLocalSnapshot(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="local_snapshot"
+):
+    """Take the local snapshot `epoch`. Refused when a later one was taken or dropped."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    epoch: int
+
+
+class DropLocalSnapshot(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop_local_snapshot"
+):
+    """Delete a local snapshot, and the next batch of versions that only it needed."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    epoch: int
+    after: bytes = b""
+
+
+class PurgeRetired(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="purge_retired"):
+    """Erase the next batch of inline data that local snapshots saved under retired keys."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    after: bytes = b""
 
 
 class SetTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trash"):

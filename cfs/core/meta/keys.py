@@ -29,6 +29,8 @@
     y stamp8 ino8                   what lies in the trash, oldest first; see `trash`
     q kind1 id8                     what a tree, user or group uses; see `quota`
     g epoch4                        deleted snapshot whose versions are still to be trimmed
+    v key until4, j until4 key      what a key was in local snapshots; see `local_snapshots`
+    M                               the list of local snapshots
     m                               the shard's own state
     S key                           what another site sent and is not shown yet; see `mirror`
     F                               the shard follows another site's
@@ -70,6 +72,9 @@ FOLLOWS = b"F"
 SHOWING = b"V"
 PASS = b"P"
 RENAME_LOCK = b"lR"
+LOCAL_SNAPSHOTS = b"M"
+KEPT_PAGES = (b"he", b"ve")
+"""Prefixes of pages that only snapshots show: replicated snapshots, then local ones."""
 
 
 def u64(number: int) -> bytes:
@@ -246,6 +251,27 @@ def of_version(found: bytes) -> tuple[bytes, int]:
 def version_ended(until: int, key: bytes) -> bytes:
     """Key of the same, by when it ended."""
     return b"H" + until.to_bytes(4, "big") + key
+
+
+def local_version(key: bytes, until: int) -> bytes:
+    """Key of what `key` was up to a local snapshot; `of_version` reads it."""
+    return b"v" + key + until.to_bytes(4, "big")
+
+
+def local_version_index(until: int, key: bytes) -> bytes:
+    """Key of the same, ordered by snapshot."""
+    return b"j" + until.to_bytes(4, "big") + key
+
+
+def kept_page_ranges(ino: int, start: int, stop: int) -> list[tuple[bytes, bytes]]:
+    """Ranges of the pages that only snapshots show and that start in `[start, stop)` of a file."""
+    return [(kind + u64(ino) + u64(start), kind + u64(ino) + u64(stop)) for kind in KEPT_PAGES]
+
+
+def page_position(key: bytes) -> tuple[int, int]:
+    """Give the inode and the file offset of a page, live or kept."""
+    at = 1 if key[:1] == b"e" else 2
+    return number_at(key, at), number_at(key, at + 8)
 
 
 def trashed(stamp: int, ino: int) -> bytes:

@@ -16,7 +16,7 @@ import msgspec
 
 from cfs.core.errors import Malformed
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, read, versions
+from cfs.core.meta import keys, local_snapshots, pages, read, versions
 from cfs.core.meta.records import COUNT, PAGE, SegmentRef, State, Tile, since_of
 from cfs.core.segment.container import ROW_BYTES
 
@@ -131,6 +131,7 @@ class _Look:
     def __init__(self, kv: Reader, state: State) -> None:
         self._kv = kv
         self._state = state
+        self._local = local_snapshots.read(kv)
         self.work = 0
         self.seen: dict[bytes, _Seen] = {}
         self._buckets: dict[tuple[int, int], dict[bytes, list[_Shown]]] = {}
@@ -160,7 +161,7 @@ class _Look:
                 start = bucket << keys.BUCKET_SHIFT
                 value = self._kv.get(keys.page(ino, start))
                 if value is not None:
-                    found = self._page(value, start, bucket).get(segment, [])
+                    found = self._page(value, ino, start, bucket).get(segment, [])
                     if len(found) == count:
                         return found
             known = self._buckets[ino, bucket] = self._bucket(ino, bucket)
@@ -171,10 +172,9 @@ class _Look:
         start, stop = plain << keys.BUCKET_SHIFT, (plain + 1) << keys.BUCKET_SHIFT
         found: dict[bytes, list[_Shown]] = {}
         if bucket & keys.KEPT:
-            first = keys.version(keys.page(ino, max(0, start - KEPT_REACH)), 0)
             values = (
                 (keys.number_at(keys.of_version(key)[0], 9), value)
-                for key, value in kv.scan(first, keys.version(keys.page(ino, stop), 0))
+                for key, value in pages.kept(kv, ino, max(0, start - KEPT_REACH), stop)
             )
         else:
             before = kv.scan(keys.page(ino, 0), keys.page(ino, start) + b"\0", reverse=True)
@@ -183,17 +183,18 @@ class _Look:
                 (keys.number_at(key, 9), value) for key, value in kv.scan(key, keys.page(ino, stop))
             )
         for offset, value in values:
-            for segment, tiles in self._page(value, offset, bucket).items():
+            for segment, tiles in self._page(value, ino, offset, bucket).items():
                 found.setdefault(segment, []).extend(tiles)
         return found
 
-    def _page(self, value: bytes, offset: int, bucket: int) -> dict[bytes, list[_Shown]]:
+    def _page(self, value: bytes, ino: int, offset: int, bucket: int) -> dict[bytes, list[_Shown]]:
         """Sort the extents of a page that lie in a bucket by their segments."""
         self.work += PAGE_WORK
         page, plain = PAGE.decode(value), bucket & ~keys.KEPT
         kept = bucket != plain or versions.needed(
             self._state.snapshots, since_of(value), self._state.epoch
         )
+        kept = kept or local_snapshots.shows_live(self._kv, keys.page(ino, offset), self._local)
         found: dict[bytes, list[_Shown]] = {}
         for tile in page.tiles:
             if tile.kind == _CHUNK and offset >> keys.BUCKET_SHIFT == plain:

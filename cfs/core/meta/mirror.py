@@ -7,26 +7,34 @@ trash and quotas included. Only where chunks lie differs: pages arrive with this
 and what they refer to is counted here.
 
 While it follows (`keys.FOLLOWS`), a shard changes nothing by itself: no trimming, no counting.
-Sessions, leases, locks and garbage are each site's own (`SHARED` leaves them out).
+Sessions, leases, locks, garbage and local snapshots are each site's own (`SHARED` leaves them out).
 """
 
 from __future__ import annotations
 
 import itertools
 
+from msgspec.structs import replace
+
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, keys
+from cfs.core.meta import collection, keys, local_snapshots
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import Follow, Lead, Show, Stage, Unstage
-from cfs.core.meta.records import PAGE, PRESENT, STATE, Present
-from cfs.core.meta.results import Done, Shown
+from cfs.core.meta.mirror_commands import Evict, Follow, Lead, Show, Stage, Unstage
+from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
+from cfs.core.meta.results import Done, Scanned, Shown
+from cfs.core.meta.versions import EPOCH_MAX
 
 SHARED = frozenset(b"idebnxouhHNygqm")
 """Kinds of records that both sites have; see `keys`."""
 SERIAL_LEAP = 1 << 24
 """Inode numbers that the site that wrote before may have given after the last moment both have."""
-_PAGE, _VERSION, _STATE = ord("e"), ord("h"), ord("m")
+EVICT_PAGES = 512
+"""Pages that one `Evict` looks at."""
+_EVICTED = b"\xff" * 8
+"""Begins the id of a segment that does not exist: evicted extents refer to it."""
+_PAGE, _STATE = ord("e"), ord("m")
+_PAGES = (b"e", b"he")
 _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "changes")
 """What of a shard's state is each site's own."""
 
@@ -64,7 +72,7 @@ def stage(draft: Draft, command: Stage) -> Done:
     kv = draft.kv
     segments: dict[bytes, None] = {}
     for key, value in command.records:
-        if value and (key[0] == _PAGE or key[:2] == b"he"):
+        if value and key.startswith(_PAGES):
             segments |= dict.fromkeys(ref.segment for ref in PAGE.decode(value).segments)
     collection.check_segments(draft, segments)
     if command.anew:
@@ -105,6 +113,24 @@ def unstage(draft: Draft, command: Unstage) -> Shown:
     for key in found:
         draft.kv.delete(key)
     return Shown(left=bool(found))
+
+
+def evict(draft: Draft, command: Evict) -> Scanned:
+    """Apply `Evict`."""
+    _take_turn(draft, command.number)
+    kv, after = draft.kv, command.after + b"\0"
+    scans = (kv.scan(max(p, after), prefix_end(p)) for p in _PAGES if after < prefix_end(p))
+    found = list(itertools.islice(itertools.chain.from_iterable(scans), EVICT_PAGES))
+    nowhere, changed = _EVICTED + keys.u64(command.number), 0
+    for key, value in found:
+        if not _is_deleted(kv, key):
+            continue
+        page = PAGE.decode(value)
+        if not all(ref.segment.startswith(_EVICTED) for ref in page.segments):
+            segments = tuple(replace(ref, segment=nowhere) for ref in page.segments)
+            _replace(draft, key, PAGE.encode(replace(page, segments=segments), since_of(value)))
+            changed += 1
+    return Scanned(changed=changed, after=found[-1][0] if len(found) == EVICT_PAGES else b"")
 
 
 def follow(draft: Draft, _command: Follow) -> Done:
@@ -159,28 +185,39 @@ def _replace(draft: Draft, key: bytes, value: bytes | None) -> None:
         if value is not None:
             _merge(draft, value)
         return
-    if kind == _PAGE or (kind == _VERSION and key[1] == _PAGE):
-        _refer(draft, key, kv.get(key), -1)
-        _refer(draft, key, value, 1)
+    old = kv.get(key)
+    if old == value:
+        return
+    local_snapshots.save(draft, key, removed=value is None)
+    if key.startswith(_PAGES):
+        for page, sign in ((old, -1), (value, 1)):
+            if page is not None:
+                draft.refer_page(key, page, sign)
     if value is None:
         kv.delete(key)
     else:
         kv.put(key, value)
 
 
-def _refer(draft: Draft, key: bytes, page: bytes | None, sign: int) -> None:
-    """Count the segments that a page refers to, or one that snapshots show."""
-    if page is None:
-        return
-    kept = keys.KEPT if key[0] == _VERSION else 0
-    at = 2 if kept else 1
-    ino, offset = keys.number_at(key, at), keys.number_at(key, at + 8)
-    decoded = PAGE.decode(page)
-    for tile in decoded.tiles:
-        if tile.kind == 1:
-            bucket = kept | offset >> keys.BUCKET_SHIFT
-            draft.refer(decoded.segments[tile.ref].segment, ino, bucket, sign)
-        offset += tile.length
+def _is_deleted(kv: Reader, key: bytes) -> bool:
+    """Tell whether the staged records delete a page for good, rather than rewrite or move it."""
+    if not _is_gone(kv, key):
+        return False
+    if key[0] != _PAGE:
+        return True
+    staged = keys.STAGED + keys.version(key, 0), keys.STAGED + keys.version(key, EPOCH_MAX)
+    if any(value for _, value in kv.scan(*staged)):  # a snapshot keeps it
+        return False
+    ino, offset = keys.page_position(key)
+    if _is_gone(kv, keys.inode(ino)):
+        return True
+    inode = kv.get(keys.STAGED + keys.inode(ino))
+    return inode is not None and offset >= INODE.decode(inode).size
+
+
+def _is_gone(kv: Reader, key: bytes) -> bool:
+    staged = kv.get(keys.STAGED + key)
+    return replaces_all(kv) if staged is None else not staged
 
 
 def _merge(draft: Draft, value: bytes) -> None:

@@ -10,6 +10,8 @@ from typing import ClassVar
 
 import msgspec
 
+from cfs.core.levels import SITE_CONTROLS
+
 STEP_RECORDS = 2000
 
 
@@ -44,6 +46,18 @@ class Unstage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="u
 
     count: int = STEP_RECORDS
     number: int = 0
+
+
+class Evict(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="evict"):
+    """Release the data of files that the staged records delete or truncate, one batch of pages.
+
+    The files stay visible until the next recovery point is shown, but reading them fails.
+    """
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    number: int
+    after: bytes = b""
 
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lead"):

@@ -95,6 +95,14 @@ def read(kv: Reader, ino: int, start: int, stop: int) -> Iterable[Extent]:
                 yield tile
 
 
+def kept(
+    kv: Reader, ino: int, start: int = 0, stop: int = _RANGE_MAX
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the records of pages that only snapshots show and that start in `[start, stop)`."""
+    for first, end in keys.kept_page_ranges(ino, start, stop):
+        yield from ((key, value) for key, value in kv.scan(first, end) if value)
+
+
 def backwards(kv: Reader, ino: int, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
     """Yield the records of an inode's pages, the last one first, doomed ones too.
 

@@ -304,8 +304,7 @@ def referrers(kv: Reader, segment: bytes) -> Iterator[tuple[int, Extent]]:
 
 def _kept_extents(kv: Reader, ino: int) -> Iterator[Extent]:
     """Yield the extents of every page of a file that only snapshots show."""
-    first, end = keys.version(keys.page(ino, 0), 0), keys.version(keys.page(ino + 1, 0), 0)
-    for found, value in kv.scan(first, end):
+    for found, value in pages.kept(kv, ino):
         tiles: list[Extent] = []
         pages.decode_into(tiles, keys.number_at(keys.of_version(found)[0], 9), value)
         yield from tiles

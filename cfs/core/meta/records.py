@@ -12,7 +12,7 @@ checksum, so another version is no damage.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated, ClassVar, Generic, TypeVar
 
 import msgspec
 
@@ -252,6 +252,17 @@ class Trim(msgspec.Struct, frozen=True, array_like=True):
     after: bytes
 
 
+class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The shard's local snapshots, by number; see `local_snapshots`."""
+
+    LEVEL: ClassVar[int] = levels.SITE_CONTROLS
+
+    numbers: tuple[int, ...] = ()
+    """Oldest first."""
+    highest: int = 0
+    """The highest number that was ever taken or dropped."""
+
+
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
     """The last name of what lies in the trash, and the directory it was in."""
 
@@ -368,6 +379,7 @@ PINS = Codec(Pins)
 CONDEMNATION = Codec(Condemnation)
 DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
+LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
 TRASHED = Codec(Trashed)
 USAGE = Codec(Usage)
 STATE = Codec(State)

@@ -63,9 +63,8 @@ def _relocate_in(
 
 def _relocate_kept(draft: Draft, ino: int, bucket: int, change: Callable[[Extent], Extent]) -> int:
     stop = (bucket + 1) << keys.BUCKET_SHIFT
-    start, end = keys.version(keys.page(ino, 0), 0), keys.version(keys.page(ino, stop), 0)
     count = 0
-    for found, value in list(draft.scan(start, end)):
+    for found, value in list(pages.kept(draft, ino, 0, stop)):
         before: list[Extent] = []
         pages.decode_into(before, keys.number_at(keys.of_version(found)[0], 9), value)
         after = [change(t) if t.offset >> keys.BUCKET_SHIFT == bucket else t for t in before]

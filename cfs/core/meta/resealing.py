@@ -21,7 +21,7 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, FsError
 from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, keys, pages
+from cfs.core.meta import collection, keys, local_snapshots, pages
 from cfs.core.meta.commands import Reseal, RetireKeys
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, since_of
@@ -62,8 +62,9 @@ def old_pages(kv: Reader, asked: Old) -> OldReply:
     size = 0
     for number, (key, value) in enumerate(_pages(kv, asked.after)):
         tiles: list[Extent] = []
-        ino, offset = _place(key)
-        pages.decode_into(tiles, offset, value)
+        ino, offset = keys.page_position(key)
+        if value:  # else the page did not exist in a local snapshot
+            pages.decode_into(tiles, offset, value)
         old = [t for t in tiles if t.kind is not ExtentKind.HOLE and t.key_version < asked.below]
         if old:
             found.append(OldPage(key=key, extents=tuple(_with_bytes(kv, ino, t) for t in old)))
@@ -93,11 +94,11 @@ def reseal(draft: Draft, command: Reseal) -> Resealed:
 
     replaced = 0
     for key in command.pages:
-        if draft.get(key) is None:
+        if not draft.get(key):
             continue  # it was written over, or its snapshot is gone
         if key[:1] == b"e":
-            replaced += pages.repack(draft, *_place(key), change)
-        elif key[:2] == b"he":
+            replaced += pages.repack(draft, *keys.page_position(key), change)
+        elif key.startswith(keys.KEPT_PAGES):
             replaced += _reseal_kept(draft, key, change)
     return Resealed(replaced=replaced)
 
@@ -125,7 +126,7 @@ def _reseal_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -
     """Replace tiles of a page that only snapshots show."""
     value = draft.get(key)
     assert value is not None
-    ino, offset = _place(key)
+    ino, offset = keys.page_position(key)
     before: list[Extent] = []
     pages.decode_into(before, offset, value)
     after = [change(tile) for tile in before]
@@ -135,10 +136,10 @@ def _reseal_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -
             continue
         count += 1
         bucket = keys.KEPT | old.offset >> keys.BUCKET_SHIFT
-        if old.kind is ExtentKind.INLINE:
-            draft.keep_inline(old.inline_id, ino, -1)
-        else:
+        if old.kind is not ExtentKind.INLINE:
             draft.refer(old.segment, ino, bucket, -1)
+        elif key[:1] == b"h":  # local snapshots have copies of inline data: see `PurgeRetired`
+            draft.keep_inline(old.inline_id, ino, -1)
         draft.refer(new.segment, ino, bucket, 1)
     if count:
         draft.put(key, pages.encode(after, since_of(value)))
@@ -146,23 +147,21 @@ def _reseal_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -
 
 
 def _pages(kv: Reader, after: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield pages after a key: live ones, then those that snapshots keep."""
-    for prefix in (b"e", b"he"):
+    """Yield pages after a key: live ones, then those that snapshots keep.
+
+    In this order a page that is overwritten during the scan is still found.
+    """
+    for prefix in (b"e", *keys.KEPT_PAGES):
         start, end = prefix, prefix_end(prefix)
         if after < end:
             yield from kv.scan(max(start, after + b"\0") if after else start, end)
-
-
-def _place(key: bytes) -> tuple[int, int]:
-    """Give the inode and the offset of a page, live or kept."""
-    page = key if key[:1] == b"e" else keys.of_version(key)[0]
-    return keys.number_at(page, 1), keys.number_at(page, 9)
 
 
 def _with_bytes(kv: Reader, ino: int, tile: Extent) -> Extent:
     if tile.kind is not ExtentKind.INLINE:
         return tile
     value = kv.get(keys.inline(ino, tile.inline_id))
+    value = value or local_snapshots.saved_inline(kv, ino, tile.inline_id)
     return tile if value is None else replace(tile, inline=INLINE.decode(value).sealed)
 
 

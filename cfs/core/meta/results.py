@@ -64,6 +64,13 @@ class Shown(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sho
     left: bool
 
 
+class Scanned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="scanned"):
+    """One step of a scan: the records it changed, and the cursor for the next; empty at the end."""
+
+    changed: int
+    after: bytes = b""
+
+
 class Relocated(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="relocated"):
     """How many extents refer to other segments now; `after`: go on there, empty at the end."""
 
@@ -156,6 +163,7 @@ Result: TypeAlias = (
     | Reclaimed
     | Packed
     | Relocated
+    | Scanned
     | Resealed
     | Shown
     | Emptied

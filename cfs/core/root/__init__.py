@@ -14,6 +14,7 @@ findings  the part of the machine that remembers what scrub found
 snapshot_commands  what may be proposed about snapshots
 snapshots the part of the machine that numbers snapshots and remembers their schedules
 sites     what is known of another site
+replication  pause and rate limit of the replication to or from another site
 quotas    limits, and how each is divided among shards
 map       how the records are read back as the cluster map
 """

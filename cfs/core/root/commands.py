@@ -22,12 +22,15 @@ from cfs.core.root.quotas import ForgetQuota as ForgetQuota
 from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
+from cfs.core.root.replication import SetReplication as SetReplication
 from cfs.core.root.sites import Mirror as Mirror
 from cfs.core.root.sites import SetSite as SetSite
+from cfs.core.root.snapshot_commands import BeginLocalSnapshot as BeginLocalSnapshot
 from cfs.core.root.snapshot_commands import BeginSnapshot as BeginSnapshot
 from cfs.core.root.snapshot_commands import DeleteSnapshot as DeleteSnapshot
 from cfs.core.root.snapshot_commands import ForgetSnapshot as ForgetSnapshot
 from cfs.core.root.snapshot_commands import KeepTrash as KeepTrash
+from cfs.core.root.snapshot_commands import SetLocalSchedule as SetLocalSchedule
 from cfs.core.root.snapshot_commands import SetSchedule as SetSchedule
 from cfs.core.root.snapshot_commands import SettleSnapshot as SettleSnapshot
 
@@ -389,6 +392,7 @@ AnyCommand = (
     | BeginSnapshot | SettleSnapshot | DeleteSnapshot | ForgetSnapshot | SetSchedule
     | KeepTrash | PutQuota | ForgetQuota | RaiseTerm | SetLevel
     | SetSite | Mirror
+    | BeginLocalSnapshot | SetLocalSchedule | SetReplication
 )  # fmt: skip
 
 _ENCODER = msgspec.msgpack.Encoder()

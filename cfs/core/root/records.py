@@ -19,6 +19,10 @@ with a default). Keys, all big endian:
     "R"                       DegradedRecord    not there: every segment has the profile's form
     "h" epoch u32             SnapshotRecord
     "H" inode u64             ScheduleRecord    of the directory of that inode
+    "l" epoch u32             SnapshotRecord    of a local snapshot
+    "L" inode u64             ScheduleRecord    of local snapshots
+    "M"                       LocalCounter      see `snapshots`
+    "r"                       ReplicationRecord see `replication`
     "y"                       TrashRecord
     "q" kind u8 id u64        QuotaRecord       see `quotas`
     "i"                       SiteRecord        see `sites`
@@ -56,6 +60,10 @@ SETTINGS_KEY = b"S"
 DEGRADED_KEY = b"R"
 SNAPSHOT_PREFIX = b"h"
 SCHEDULE_PREFIX = b"H"
+LOCAL_SNAPSHOT_PREFIX = b"l"
+LOCAL_SCHEDULE_PREFIX = b"L"
+LOCAL_COUNTER_KEY = b"M"
+REPLICATION_KEY = b"r"
 TRASH_KEY = b"y"
 
 SECRET_CA = "ca"  # noqa: S105 - a name

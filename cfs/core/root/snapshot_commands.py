@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import msgspec
+
+from cfs.core.levels import SITE_CONTROLS
 
 
 class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
@@ -13,6 +17,12 @@ class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     path: str
     now_ms: int
     schedule: str = ""
+
+
+class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_snapshot"):
+    """Give a local snapshot its epoch; the other commands recognize it by that."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
 
 
 class SettleSnapshot(
@@ -42,6 +52,12 @@ class SetSchedule(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     scope: int
     path: str
     keep: dict[str, int]
+
+
+class SetLocalSchedule(SetSchedule, frozen=True, kw_only=True, tag="local_schedule"):
+    """Set the schedule of a directory's local snapshots."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
 
 
 class KeepTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trash"):

@@ -6,17 +6,22 @@
 An epoch is given once, and rises: shards refuse one that is below what they have seen. A name is
 free again when its snapshot is being deleted. What a schedule wants is decided here, from the
 records and a clock: `due` and `expired`.
+
+Local snapshots and their schedules have the same records under keys that are not replicated, and
+epochs from `LOCAL` on. Functions with an argument `local` work on one kind or the other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import ClassVar
 
 import msgspec
 
-from cfs.core.api.snapshots import Snapshot
+from cfs.core.api.snapshots import LOCAL, Snapshot, is_local
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.kv import Reader, Writer
+from cfs.core.levels import SITE_CONTROLS
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ScheduleRecord,
@@ -39,35 +44,67 @@ NAME_MAX = 128
 PERIODS_S = {"minutely": 60, "hourly": 3600, "daily": 86_400, "weekly": 7 * 86_400}
 
 
-def read_snapshots(kv: Reader) -> list[SnapshotRecord]:
+class LocalCounter(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The epoch of the next local snapshot."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    next_snapshot: int = LOCAL + 1
+
+
+records.add_kind(LocalCounter)
+
+
+def read_snapshots(kv: Reader, *, local: bool = False) -> list[SnapshotRecord]:
     """Give every snapshot that is not forgotten, oldest first."""
-    return records.get_all(kv, SnapshotRecord, records.SNAPSHOT_PREFIX)
+    return records.get_all(kv, SnapshotRecord, _snapshot_prefix(local=local))
 
 
-def read_schedules(kv: Reader) -> list[ScheduleRecord]:
+def read_schedules(kv: Reader, *, local: bool = False) -> list[ScheduleRecord]:
     """Give every schedule."""
-    return records.get_all(kv, ScheduleRecord, records.SCHEDULE_PREFIX)
+    return records.get_all(kv, ScheduleRecord, _schedule_prefix(local=local))
 
 
-def ready(kv: Reader) -> tuple[Snapshot, ...]:
+def ready(kv: Reader, *, local: bool = False) -> tuple[Snapshot, ...]:
     """Give the snapshots that can be looked at, oldest first."""
-    return tuple(r.snapshot for r in read_snapshots(kv) if r.phase == SnapshotPhase.READY)
+    known = read_snapshots(kv, local=local)
+    return tuple(r.snapshot for r in known if r.phase == SnapshotPhase.READY)
+
+
+def visible(kv: Reader) -> tuple[Snapshot, ...]:
+    """Give the snapshots of both kinds as users see them, ordered by epoch.
+
+    The other site may have given a replicated snapshot the name of a local one. The local snapshot
+    keeps its name, and the replicated one is shown with `@` and its epoch appended.
+    """
+    replicated, local = ready(kv), ready(kv, local=True)
+    reserved = {one.name for one in local}
+    taken = reserved | {one.name for one in replicated}
+    shown: list[Snapshot] = []
+    for one in replicated:
+        name = one.name
+        while one.name in reserved and name in taken:
+            name += f"@{one.epoch}"
+        shown.append(msgspec.structs.replace(one, name=name))
+    return (*shown, *local)
 
 
 def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
     """Give a snapshot its epoch."""
     check_name(command.name)
-    known = read_snapshots(kv)
+    local = isinstance(command, commands.BeginLocalSnapshot)
+    known = read_snapshots(kv, local=local)
     if len(known) >= SNAPSHOTS_MAX:
         raise Refused(f"there are {len(known)} snapshots, the most there can be: delete some")
     if any(r.snapshot.name == command.name and r.phase != SnapshotPhase.DELETING for r in known):
         raise Refused(f"there is a snapshot {command.name!r} already: choose another name")
-    counters = get_counters(kv)
+    key = records.LOCAL_COUNTER_KEY if local else records.COUNTERS_KEY
+    counters = (get(kv, LocalCounter, key) or LocalCounter()) if local else get_counters(kv)
     epoch = counters.next_snapshot
     used = {0} | {r.snapshot.epoch % SLOTS for r in known}
     while epoch % SLOTS in used:
         epoch += 1
-    kv.put(records.COUNTERS_KEY, encode(msgspec.structs.replace(counters, next_snapshot=epoch + 1)))
+    kv.put(key, encode(msgspec.structs.replace(counters, next_snapshot=epoch + 1)))
     snapshot = Snapshot(
         epoch=epoch,
         name=command.name,
@@ -103,12 +140,12 @@ def delete(kv: Writer, command: commands.DeleteSnapshot) -> int:
 
 def forget(kv: Writer, command: commands.ForgetSnapshot) -> int:
     """Forget a snapshot that every shard has dropped."""
-    record = get(kv, SnapshotRecord, number_key(records.SNAPSHOT_PREFIX, command.epoch))
+    record = get(kv, SnapshotRecord, _key(command.epoch))
     if record is None:
         return command.epoch
     if record.phase != SnapshotPhase.DELETING:
         raise Refused(f"the snapshot {record.snapshot.name!r} is not deleted")
-    kv.delete(number_key(records.SNAPSHOT_PREFIX, command.epoch))
+    kv.delete(_key(command.epoch))
     return command.epoch
 
 
@@ -116,11 +153,12 @@ def schedule(kv: Writer, command: commands.SetSchedule) -> int:
     """Set the schedule of a directory; one that keeps nothing is forgotten."""
     if any(p not in PERIODS_S or not 0 < n <= SNAPSHOTS_MAX for p, n in command.keep.items()):
         raise Malformed(f"a schedule keeps 1 to {SNAPSHOTS_MAX} of {', '.join(PERIODS_S)}")
-    key = records.long_key(records.SCHEDULE_PREFIX, command.scope)
+    local = isinstance(command, commands.SetLocalSchedule)
+    key = records.long_key(_schedule_prefix(local=local), command.scope)
     if not command.keep:
         kv.delete(key)
         return 0
-    if kv.get(key) is None and len(read_schedules(kv)) >= SCHEDULES_MAX:
+    if kv.get(key) is None and len(read_schedules(kv, local=local)) >= SCHEDULES_MAX:
         raise Refused(f"there are {SCHEDULES_MAX} schedules, the most there can be")
     record = ScheduleRecord(scope=command.scope, path=command.path, keep=command.keep)
     kv.put(key, encode(record))
@@ -143,11 +181,11 @@ def trash(kv: Reader) -> TrashRecord:
     return get(kv, TrashRecord, records.TRASH_KEY) or TrashRecord()
 
 
-def due(kv: Reader, now_ms: int) -> list[tuple[ScheduleRecord, str]]:
+def due(kv: Reader, now_ms: int, *, local: bool = False) -> list[tuple[ScheduleRecord, str]]:
     """List the schedules, each with a period, that have no snapshot of the present period."""
-    known = read_snapshots(kv)
+    known = read_snapshots(kv, local=local)
     found: list[tuple[ScheduleRecord, str]] = []
-    for one in read_schedules(kv):
+    for one in read_schedules(kv, local=local):
         for period in one.keep:
             length_ms = PERIODS_S[period] * 1000
             begun_ms = now_ms // length_ms * length_ms
@@ -156,11 +194,11 @@ def due(kv: Reader, now_ms: int) -> list[tuple[ScheduleRecord, str]]:
     return found
 
 
-def expired(kv: Reader) -> list[Snapshot]:
+def expired(kv: Reader, *, local: bool = False) -> list[Snapshot]:
     """List the snapshots that their schedules do not keep any more, oldest first."""
-    known = read_snapshots(kv)
+    known = read_snapshots(kv, local=local)
     found: list[Snapshot] = []
-    for one in read_schedules(kv):
+    for one in read_schedules(kv, local=local):
         for period, count in one.keep.items():
             mine = [r.snapshot for r in _of(known, one, period)]
             found += mine[: max(0, len(mine) - count)]
@@ -186,11 +224,23 @@ def _of(known: Iterable[SnapshotRecord], one: ScheduleRecord, period: str) -> li
 
 
 def _require(kv: Reader, epoch: int) -> SnapshotRecord:
-    record = get(kv, SnapshotRecord, number_key(records.SNAPSHOT_PREFIX, epoch))
+    record = get(kv, SnapshotRecord, _key(epoch))
     if record is None:
         raise NotFound(f"snapshot {epoch} is gone")
     return record
 
 
 def _put(kv: Writer, record: SnapshotRecord) -> None:
-    kv.put(number_key(records.SNAPSHOT_PREFIX, record.snapshot.epoch), encode(record))
+    kv.put(_key(record.snapshot.epoch), encode(record))
+
+
+def _key(epoch: int) -> bytes:
+    return number_key(_snapshot_prefix(local=is_local(epoch)), epoch)
+
+
+def _snapshot_prefix(*, local: bool) -> bytes:
+    return records.LOCAL_SNAPSHOT_PREFIX if local else records.SNAPSHOT_PREFIX
+
+
+def _schedule_prefix(*, local: bool) -> bytes:
+    return records.LOCAL_SCHEDULE_PREFIX if local else records.SCHEDULE_PREFIX

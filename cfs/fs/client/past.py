@@ -23,7 +23,7 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import SLOTS, of_present, seen_in, slot_of
+from cfs.fs.client.numbers import of_present, seen_in, slot_of, slot_of_epoch
 from cfs.fs.client.shards.router import Router
 
 ATTRS_MAX = 32_768
@@ -70,7 +70,7 @@ class Past:
         reply: GetSnapshotsReply = await self._router.ask(
             ROOT_GROUP, "root.snapshots", GetSnapshots(), deadline=self._deadline()
         )
-        epochs = {s.epoch % SLOTS: s.epoch for s in reply.snapshots}
+        epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
         if any(epochs.get(slot, epoch) != epoch for slot, epoch in self._epochs.items()):
             self._attrs.clear()  # a slot was given anew
             self._names.clear()
@@ -224,7 +224,7 @@ class Past:
         ino = of_present(door, self._site())
         if ino == ROOT_INO and snapshot.path == "/" and snapshot.name.startswith(OF_FAILBACK):
             ino = snapshot.scope
-        number = seen_in(snapshot.epoch % SLOTS, ino)
+        number = seen_in(slot_of_epoch(snapshot.epoch), ino)
         try:
             attr = await self.attr(number)
             if not await self._within(number, snapshot.scope):

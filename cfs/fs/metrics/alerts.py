@@ -2,7 +2,8 @@
 
 What the root group's leader finds wrong is shown as `cfs_cluster_problems`, whichever node leads,
 so a rule joins all nodes of a cluster. The labels `job` and `cluster` are those that the scrape
-configuration gives.
+configuration gives. While no node leads, nothing shows those series; the rules then use the last
+value, so that an alert neither resolves nor starts its waiting time again.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ groups:
     rules:
 """
 _EACH = "job, cluster"
+_HOLD = "30m:15s"
+"""How long the last value of a leader stands in, and how finely it is searched for."""
 _MORE = "; cfs status names what is concerned"
 
 
@@ -43,6 +46,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 def rules() -> Iterator[Rule]:
     """Yield every rule: of what is watched first, then of problems in the order of `kinds`."""
     yield from _OF_PROCESSES
+    yield from _OF_SITES
     for kind in KINDS:
         expression, summary = _SPECIAL.get(kind, (_problem(kind), ""))
         yield Rule(
@@ -70,7 +74,14 @@ def span(seconds: int) -> str:
 
 
 def _problem(kind: Kind) -> str:
-    return f'max by ({_EACH}) ({table.PROBLEMS.name}{{kind="{kind.name}"}}) > 0'
+    return _held(f'max by ({_EACH}) ({table.PROBLEMS.name}{{kind="{kind.name}"}})') + " > 0"
+
+
+def _held(value: str) -> str:
+    """Extend an expression over the leader's series by its last value while there is no leader."""
+    return (
+        f"({value} or last_over_time(({value})[{_HOLD}]) unless on ({_EACH}) {table.HEALTH.name})"
+    )
 
 
 def _written(rule: Rule) -> str:
@@ -88,7 +99,11 @@ def _written(rule: Rule) -> str:
 
 _SPECIAL = {
     kinds.NODE_DOWN: (
-        f'max by ({_EACH}, name, role) ({table.NODES.name}{{state="down"}}) > 0',
+        _held(  # a node that is back has to count as 0, or its last value would be 1
+            f'max by ({_EACH}, name, role) ({table.NODES.name}{{state="down"}} or '
+            f"0 * {table.NODES.name})"
+        )
+        + " > 0",
         "{{ $labels.role }} node {{ $labels.name }} is down",
     ),
     kinds.READS_REFUSED: (
@@ -97,6 +112,23 @@ _SPECIAL = {
     ),
 }
 """Kinds whose alert can say more: its expression, and what is so."""
+_OF_SITES = (
+    Rule(
+        name="CfsSiteLagHigh", severity=Severity.CRITICAL, after_s=MINUTE_S,
+        expression=_held(f"max by ({_EACH}) ({table.SITE_LAG.name})") + f" > {HOUR_S}",
+        fact="the secondary site is more than an hour behind",
+        action="cfs site status says why",
+    ),
+    Rule(
+        name="CfsSiteFailover", severity=Severity.WARNING, after_s=0,
+        expression=(
+            f"max by ({_EACH}) (max_over_time({table.SITE_TERM.name}[1h])) > "
+            f"min by ({_EACH}) (min_over_time({table.SITE_TERM.name}[1h]))"
+        ),
+        fact="the sites changed roles within the last hour",
+        action="cfs admin events shows the failover",
+    ),
+)  # fmt: skip
 _OF_PROCESSES = (
     Rule(
         name="CfsNotAnswering", severity=Severity.WARNING, after_s=MINUTE_S,
@@ -119,7 +151,7 @@ _OF_PROCESSES = (
         expression=f"{table.SILENT.name} > 15",
         fact="the cluster does not answer a mount or gateway: programs wait",
         summary="programs that use {{ $labels.instance }} wait: the cluster does not answer it",
-        action="see the network between it and the metadata nodes",
+        action="see the network between it and the metadata and storage nodes",
     ),
     Rule(
         name="CfsChangesLost", severity=Severity.CRITICAL, after_s=0,

@@ -17,8 +17,10 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
+from cfs.core.root.sites import SiteRole
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
+from cfs.fs.root.health.exposure import Replication
 from cfs.fs.root.health.kinds import KINDS, Problem
 from cfs.fs.root.office import RootOffice
 
@@ -64,6 +66,18 @@ class ClusterFigures:
             page.put(table.JOBS, states[state], state)
         for worker in office.workers.values():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
+        if (replication := office.status.replication()) is not None:
+            show_replication(page, replication, office.status.observed.received_bytes)
+
+
+def show_replication(page: Page, state: Replication, received_bytes: int) -> None:
+    """Put the state of replication on a page."""
+    for role in SiteRole:
+        page.put(table.SITE_ROLE, int(state.site.role == role), role)
+    page.put(table.SITE_TERM, state.site.term)
+    if state.lag_s is not None:
+        page.put(table.SITE_LAG, state.lag_s)
+    page.put(table.SITE_RECEIVED, received_bytes)
 
 
 def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None:

@@ -49,6 +49,9 @@ A scrape takes milliseconds. Figures of nodes are half a second old, those of th
     {"status": "failing", "role": "client", "node": "web1", "version": "0.2.0",
      "reason": "the cluster has not answered for 10 s: file operations wait"}
 
+A mount or gateway answers 503 when its reads or writes have waited too long: 5 s for the metadata
+nodes, or 15 s for the storage nodes, which is time enough to work around one that has failed.
+
 A node that lacks a disk or a neighbour does its job. A balancer leaves out whoever answers 503; a
 watchdog should restart a process only when nothing answers, since that rarely mends what is behind
 a 503. This fails only then:
@@ -59,6 +62,9 @@ a 503. This fails only then:
 
 One for each kind of problem that `cfs status` names, and some for single processes, once it has
 lasted for the time in parentheses. What to do stands behind the arrow.
+
+Only the leading metadata node reports the cluster's problems. While there is no leader,
+`CfsNoLeader` fires, and the other alerts keep their last state for up to 30 minutes.
 """
 _FOR_WHOM = {
     Severity.CRITICAL: "for somebody, at once", Severity.WARNING: "for today",

@@ -189,7 +189,7 @@ SCRUB_REPAIRED = Metric(
 
 SILENT = Metric(
     name="cfs_client_silent_seconds", type=GAUGE, unit="seconds", shown=Shown.CLIENT,
-    meaning="how long file operations have waited for the cluster's answer; 0: none waits",
+    meaning="how long file operations have waited for metadata or storage nodes; 0: none waits",
 )  # fmt: skip
 DIRTY = Metric(
     name="cfs_client_dirty_bytes", type=GAUGE, unit="bytes", shown=Shown.CLIENT,
@@ -288,6 +288,24 @@ JOBS = Metric(
 WORKERS = Metric(
     name="cfs_cluster_worker_failing", type=GAUGE, labels=("worker",), shown=Shown.LEADER,
     meaning="1 when what a background worker tried last went wrong",
+)  # fmt: skip
+SITE_ROLE = Metric(
+    name="cfs_site_role", type=GAUGE, labels=("role",), shown=Shown.LEADER,
+    meaning="with a second site, 1 for this site's role: `writes` (primary), `follows` (secondary) "
+    "or `aside` (an old primary that waits for failback); 0 for the others",
+)  # fmt: skip
+SITE_TERM = Metric(
+    name="cfs_site_term", type=GAUGE, shown=Shown.LEADER,
+    meaning="rises with every failover",
+)  # fmt: skip
+SITE_LAG = Metric(
+    name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", shown=Shown.LEADER,
+    meaning="age of the secondary's recovery point, at both sites; absent until the first copy is "
+    "complete",
+)  # fmt: skip
+SITE_RECEIVED = Metric(
+    name="cfs_site_received_bytes_total", type=COUNTER, unit="bytes", shown=Shown.LEADER,
+    meaning="data and metadata replicated from the other site",
 )  # fmt: skip
 
 TABLE = tuple(value for value in list(globals().values()) if isinstance(value, Metric))

@@ -40,6 +40,28 @@ class AllShards:
 
         await self.each(act)
 
+    async def scan(
+        self, step: Callable[[bytes], shard_commands.Command], *, timeout_s: float
+    ) -> int:
+        """Run a scan to its end in every shard; `step` makes the command for a cursor.
+
+        Return the number of records that were changed.
+        """
+        changed = 0
+
+        async def act(shard: ShardId) -> None:
+            nonlocal changed
+            after = b""
+            while True:
+                done = await self._shards.command(group_of(shard), step(after), timeout_s=timeout_s)
+                assert isinstance(done, results.Scanned)
+                changed += done.changed
+                if not (after := done.after):
+                    return
+
+        await self.each(act)
+        return changed
+
     async def stage(self, epoch: int, stage: Stage, *, timeout_s: float) -> None:
         """Have every shard take part in a moment."""
         await self.each(

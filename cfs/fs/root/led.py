@@ -115,12 +115,12 @@ class LedRoot:
                 if followed and self._neighbour is not None:
                     nursery.start_soon(self._neighbour.follower.run)
                 else:
-                    nursery.start_soon(self._snapshots.run)
                     nursery.start_soon(self._quotas.run)
                     if self._neighbour is not None:
                         nursery.start_soon(self._neighbour.source.watch)
                     if self._compactor is not None:
                         nursery.start_soon(self._compactor.run)
+                nursery.start_soon(self._snapshots.run)
                 nursery.start_soon(self._collector.run)
                 while sites.follows(self._replica.state) == followed:  # noqa: ASYNC110 - applied state
                     await trio.sleep(LOOK_S)

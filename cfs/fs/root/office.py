@@ -142,8 +142,8 @@ class RootOffice:
         self._trees = self._taking(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
         resolve = Paths(view=view, shards=shards).resolve
-        self._neighbour = self._beside(links, shards, all_shards, data, resolve)
         self.status = self._status(node_id, view, shards, outgrown)
+        self._neighbour = self._beside(links, shards, all_shards, data, resolve)
         self._upgrade = Upgrade(self.replica, self.status.nodes)
         self._led = LedRoot(
             replica=self.replica, detector=self.detector, collector=self.collector,
@@ -196,6 +196,7 @@ class RootOffice:
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
             vault=self.vault, data=data, links=links, worker=self.workers["site"],
             client=self._trees.client, room=self._room, jobs=self.jobs, resolve=resolve,
+            observed=self.status.observed,
         )  # fmt: skip
 
     def _room(self) -> int | None:

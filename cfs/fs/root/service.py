@@ -310,7 +310,7 @@ class RootService:
     async def _snapshots(
         self, _context: Context, _request: GetSnapshots, _payload: Any
     ) -> GetSnapshotsReply:
-        return GetSnapshotsReply(snapshots=snapshots.ready(await self._replica.read()))
+        return GetSnapshotsReply(snapshots=snapshots.visible(await self._replica.read()))
 
     # --- certificates
 

@@ -5,21 +5,26 @@ when all are, nothing changes anywhere, and every shard marks; all thaw; the roo
 ready. Whatever fails on the way, the snapshot is given up: shards are told to drop the epoch, which
 also keeps a late mark out. One that was being taken when the leader changed is given up by the
 next.
+
+Local snapshots are taken in the same way, and in every role of the site. At a secondary they are
+taken between two switches of the recovery point, and the worker leaves everything else alone.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 
 import structlog
 import trio
 
-from cfs.core.api.snapshots import Snapshot, Stage
-from cfs.core.errors import CfsError, NotFound, Refused, Retryable
+from cfs.core import levels
+from cfs.core.api.snapshots import Snapshot, Stage, is_local
+from cfs.core.errors import CfsError, NotFound, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import commands, snapshots
+from cfs.core.root import commands, sites, snapshots
 from cfs.core.root.records import ScheduleRecord, SnapshotPhase
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.replica import RootReplica
@@ -34,6 +39,8 @@ THAW_S = 3.0
 DROP_S = 15.0
 LOOK_S = 5.0
 RETRY_S = 1.0
+SWITCH_S = 60.0
+"""How long a local snapshot waits for a secondary to switch to a new recovery point."""
 REMEMBER_ATTEMPTS = 20
 REMEMBER_PAUSE_S = 0.05
 
@@ -51,12 +58,16 @@ class Snapshots:
         self.read_by: Callable[[int], int] = lambda _epoch: 0
         """Gives the number of a job that reads a snapshot: it is kept until then."""
 
-    async def take(self, name: str, *, scope: int, path: str, schedule: str = "") -> Snapshot:
+    async def take(
+        self, name: str, *, scope: int, path: str, schedule: str = "", local: bool = False
+    ) -> Snapshot:
         """Take a snapshot; it can be looked at on return. Raises Refused, Retryable."""
         snapshots.check_name(name)
-        async with self._taking:
+        if local:
+            self.require_local()
+        async with self._at_recovery_point() if local else self._taking:
             for attempt in range(ATTEMPTS):
-                begin = commands.BeginSnapshot(
+                begin = (commands.BeginLocalSnapshot if local else commands.BeginSnapshot)(
                     name=name,
                     scope=scope,
                     path=path,
@@ -79,15 +90,43 @@ class Snapshots:
                 else:
                     stalled_ms = round((trio.current_time() - started) * 1000)
                     _LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
-                    return self.find(name)
+                    return self.find(name, local=local)
                 finally:
                     self._mine.discard(epoch)
                 await trio.sleep(RETRY_S)
         raise AssertionError
 
-    async def delete(self, name: str) -> None:
+    def require_local(self) -> None:
+        """Raise Refused below the feature level of local snapshots."""
+        what = "a local snapshot"
+        if primary := sites.follows(self._replica.state):
+            what = f"{self._replica.cluster().name} follows {primary}; {what} of its own"
+        levels.require(levels.SITE_CONTROLS, self._replica.require().level, what)
+
+    @asynccontextmanager
+    async def excluded(self) -> AsyncIterator[None]:
+        """Keep snapshots from being taken while a secondary switches its recovery point."""
+        async with self._taking:
+            yield
+
+    @asynccontextmanager
+    async def _at_recovery_point(self) -> AsyncIterator[None]:
+        """Hold the lock for taking snapshots at a time when all shards show the same point."""
+        deadline = trio.current_time() + SWITCH_S
+        while trio.current_time() < deadline:
+            async with self._taking:
+                site = sites.read_site(self._replica.state)
+                if site is not None and _awaits_full_copy(site):
+                    raise Refused(f"this site has no complete copy of {site.peer} yet: wait for it")
+                if site is None or not site.showing:
+                    yield
+                    return
+            await trio.sleep(REMEMBER_PAUSE_S)
+        raise Unavailable("this site is switching to a new recovery point; see cfs site status")
+
+    async def delete(self, name: str, *, local: bool = False) -> None:
         """Delete a snapshot: it is out of sight on return. Raises NotFound, Refused."""
-        found = self.find(name)
+        found = self.find(name, local=local)
         job = self.read_by(found.epoch)
         if job:
             raise Refused(
@@ -104,9 +143,9 @@ class Snapshots:
         await self._all.command(shard_commands.SetTrash(keep_s=record.keep_s), timeout_s=DROP_S)
         await self._replica.propose(commands.KeepTrash(keep_s=record.keep_s, told=True))
 
-    def find(self, name: str) -> Snapshot:
+    def find(self, name: str, *, local: bool = False) -> Snapshot:
         """Give a snapshot by its name. Raises NotFound."""
-        for one in snapshots.ready(self._replica.state):
+        for one in snapshots.ready(self._replica.state, local=local):
             if one.name == name:
                 return one
         raise NotFound(f"there is no snapshot {name!r}; see cfs snapshot list")
@@ -129,35 +168,52 @@ class Snapshots:
                 await self._wake.wait()
 
     async def _pass(self) -> None:
+        try:
+            if not sites.follows(self._replica.state):
+                await self.tell_trash()
+                await self._maintain(local=False)
+        except CfsError:
+            await self._maintain(local=True)  # one kind failing does not hold up the other
+            raise
+        await self._maintain(local=True)
+
+    async def _maintain(self, *, local: bool) -> None:
+        """Clean up, expire and take the snapshots of one kind."""
         state = self._replica.state
-        await self.tell_trash()
-        for record in snapshots.read_snapshots(state):
+        for record in snapshots.read_snapshots(state, local=local):
             epoch = record.snapshot.epoch
             if record.phase == SnapshotPhase.TAKING and epoch not in self._mine:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
-        for old in snapshots.expired(state):
+        for old in snapshots.expired(state, local=local):
             if self.read_by(old.epoch):
                 continue
             await self._replica.propose(commands.DeleteSnapshot(epoch=old.epoch))
-        for record in snapshots.read_snapshots(state):
+        for record in snapshots.read_snapshots(state, local=local):
             if record.phase == SnapshotPhase.DELETING:
                 self._worker.state = "deleting"
                 self._worker.progress = record.snapshot.name
                 await self._drop(record.snapshot.epoch)
-        for one, period in snapshots.due(state, self._replica.now_ms()):
+        site = sites.read_site(state)
+        if site is not None and _awaits_full_copy(site):
+            return
+        for one, period in snapshots.due(state, self._replica.now_ms(), local=local):
             self._worker.state = "taking"
-            await self._take_due(one, period)
+            await self._take_due(one, period, local=local)
 
-    async def _take_due(self, one: ScheduleRecord, period: str) -> None:
+    async def _take_due(self, one: ScheduleRecord, period: str, *, local: bool) -> None:
         stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self._replica.now_ms() // 1000))
         place = "" if one.scope == ROOT_INO else f"-{one.scope:x}"
-        self._worker.progress = name = f"{period}{place}-{stamp}"
-        await self.take(
-            name, scope=one.scope, path=one.path, schedule=snapshots.tag(period, one.scope)
-        )
+        self._worker.progress = name = f"{'local-' if local else ''}{period}{place}-{stamp}"
+        tag = snapshots.tag(period, one.scope)
+        await self.take(name, scope=one.scope, path=one.path, schedule=tag, local=local)
 
     async def _drop(self, epoch: int) -> None:
-        await self._all.command(shard_commands.DropSnapshot(epoch=epoch), timeout_s=DROP_S)
+        if is_local(epoch):
+            await self._all.scan(
+                lambda at: shard_commands.DropLocalSnapshot(epoch=epoch, after=at), timeout_s=DROP_S
+            )
+        else:
+            await self._all.command(shard_commands.DropSnapshot(epoch=epoch), timeout_s=DROP_S)
         await self._replica.propose(commands.ForgetSnapshot(epoch=epoch))
 
     async def _attempt(self, epoch: int) -> None:
@@ -211,3 +267,7 @@ class Snapshots:
                 await self._all.stage(epoch, Stage.THAW, timeout_s=THAW_S)
             except CfsError as error:  # they thaw by themselves
                 _LOG.info("thaw_failed", epoch=epoch, error=str(error))
+
+
+def _awaits_full_copy(site: sites.SiteRecord) -> bool:
+    return site.role == sites.SiteRole.FOLLOWS and not site.moment

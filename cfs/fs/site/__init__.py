@@ -2,4 +2,5 @@
 
 Look first at `follower` (how a moment travels), then `source` (who gives it) and `takeover`.
 Failback begins in `failback`; `merging` lists its steps and their modules.
+`controls` pauses and throttles replication, and `space` deals with a secondary that is full.
 """

@@ -7,7 +7,8 @@ knows does not travel. New segments have this site's own form and placement.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -19,14 +20,29 @@ from cfs.core.errors import Corrupt, NotFound
 from cfs.core.meta import keys, pages
 from cfs.core.meta.records import since_of
 from cfs.fs.data.fragments import Segment
-from cfs.fs.root.segments.relocator import Packs, Relocator
+from cfs.fs.root.segments.relocator import Packs, Reader, Relocator
 
 BATCH_BYTES = 16 << 20
 """Sealed bytes on their way at once."""
 REFS_MAX = 1 << 18
 """Places remembered; the dedupe index here knows the others."""
+STAGE_BYTES = 256 << 10
+"""Of records in one entry of a shard's log."""
 
 Records = list[tuple[bytes, bytes]]
+
+
+class Metered:
+    """Reads segments of the other site; `spend` counts the bytes, and waits for the rate limit."""
+
+    def __init__(self, reader: Reader, spend: Callable[[int], Awaitable[None]]) -> None:
+        self._reader = reader
+        self._spend = spend
+
+    async def read(self, segment: Segment, at: int, length: int) -> Any:
+        """See `Reader.read`."""
+        await self._spend(length)
+        return await self._reader.read(segment, at, length)
 
 
 class Chunks:
@@ -136,6 +152,19 @@ class Chunks:
         refs = await self._uploader.pack(batch)
         self._refs |= {bytes(ref.chunk_id): ref for ref in refs}
         self.carried += sum(len(chunk.blob) for chunk in batch)
+
+
+def batches(records: Records) -> list[Records]:
+    """Cut records into what one entry takes; at least one, for a shard without any change."""
+    made: list[Records] = [[]]
+    size = 0
+    for key, value in records:
+        if size >= STAGE_BYTES:
+            made.append([])
+            size = 0
+        made[-1].append((key, value))
+        size += len(key) + len(value)
+    return made
 
 
 def _page_at(key: bytes) -> int | None:

@@ -10,6 +10,9 @@ only what changed since (`_staged`). So it is when data was collected at the oth
 could come: whatever had it has changed, and comes with the next moment.
 
 Until a moment is shown no garbage is condemned: nothing seen refers to what was stored for it.
+
+A site that runs out of space gives up what it staged, so that garbage is collected, and tries again
+at growing intervals; see also `space`. A pause cancels the pass, and keeps what it staged.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from cfs.core.errors import (
     Condemned,
     Corrupt,
     DeadlineExceeded,
+    NoSpace,
     NotFound,
     Refused,
     Retryable,
@@ -43,11 +47,14 @@ from cfs.core.root import commands, rounds
 from cfs.core.root.machine import read_secret
 from cfs.core.root.nodes import read_settings
 from cfs.core.root.records import Phase, get_counters
+from cfs.core.root.replication import read_replication
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, read_site
 from cfs.fs.meta.state.moment import GONE
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.all_shards import AllShards, repeat
 from cfs.fs.root.commands import s3
+from cfs.fs.root.health.exposure import rate_limit
+from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.jobs.progress import amount
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
@@ -55,21 +62,32 @@ from cfs.fs.root.segments.relocator import Relocator
 from cfs.fs.root.segments.rewriter import DataPath
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker
-from cfs.fs.site.chunks import Chunks, Records
-from cfs.fs.site.link import Connect, Link
+from cfs.fs.site import space
+from cfs.fs.site.chunks import Chunks, Metered, Records, batches
+from cfs.fs.site.link import Connect, Incoming, Link
 from cfs.fs.site.standing import Standing
+from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
 RETRY_S = 2.0
 LOOK_S = 0.5
-STAGE_BYTES = 256 << 10
-"""Of records in one entry of a shard's log."""
+WATCH_S = 2.0
+"""How often a pass asks the primary whether it has paused or throttled replication."""
+KEEP_OPEN_S = 30.0
+"""How often the primary is told to keep a stream of records open while their data is copied."""
+FULL_RETRY_S = 5.0
+FULL_RETRY_S_MAX = 300.0
+"""A full site waits twice as long after each attempt; garbage is collected meanwhile."""
 COMMAND_S = 30.0
 TRIES = 5
 PATIENCE_S = 100.0
 """Less than the other site keeps a stream that nobody asks of."""
 T = TypeVar("T")
+
+
+class Paused(Refused):
+    """An operator of one of the sites has paused replication."""
 
 
 class Follower:
@@ -112,11 +130,29 @@ class Follower:
         """Of the pass."""
         self._unreadable: dict[int, set[bytes]] = {}
         """By shard: keys of pages whose data the other site cannot read itself."""
+        self._retry_s = FULL_RETRY_S
+        """While this site is full: the interval between attempts."""
+        self._woken = False
+        self._deciding = trio.Lock()
+        """Held from the last check for a pause until the decision to show a moment is logged."""
+        self._pace: Pace | None = None
+        """Outlasts a pass, so that the next one makes up for a burst."""
+        self._urgent = False
+        """The pass is the last one of a failover."""
 
-    @property
-    def trouble(self) -> str:
-        """What kept the last pass from its end; empty: nothing."""
-        return self._worker.last_error
+    def wake(self) -> None:
+        """Begin the next pass now."""
+        self._woken = True
+
+    async def settle(self) -> None:
+        """Return once a pause that was just recorded is in force: nothing new is shown later."""
+        async with self._deciding:
+            pass
+        known = self._standing.known
+        with trio.move_on_after(COMMAND_S):
+            while known is not None and known.showing:
+                await trio.sleep(LOOK_S)
+                known = self._standing.known
 
     async def begin(self) -> None:
         """Follow from the start, in a cluster that was made for it."""
@@ -149,7 +185,8 @@ class Follower:
         try:
             await self._follow()
         finally:
-            self.busy = False
+            self.busy = self._standing.observed.full = False
+            self._report("")
 
     async def _follow(self) -> None:
         while True:
@@ -157,30 +194,138 @@ class Follower:
                 self.busy = False
                 await trio.sleep(LOOK_S)
                 continue
-            failed = False
+            failed = self._woken = False
             try:
                 with trio.CancelScope() as self._pass:
                     await self._look_over()
                 failed = self._pass.cancelled_caught  # perhaps half-way through showing a moment
-                self._worker.last_error = ""
+                self._report("")
+            except Paused:
+                self._report("")
+                self._worker.state = "paused"
+                self.busy = self.busy and (self._has_progress() or not self._has_copy())
+                await trio.sleep(WATCH_S)
+                continue
+            except NoSpace:
+                with trio.CancelScope() as self._pass:
+                    await self._wait_for_space()
+                continue
             except CfsError as error:
-                self._worker.last_error = str(error)
+                self._standing.observed.peer = None
+                self._report(str(error))
                 _LOG.info("site_pass_failed", error=str(error))
                 failed = not isinstance(error, Refused | Corrupt)  # those last
             self._worker.state = "idle"
             await self._pause(trio.current_time(), failed=failed)
+
+    def _report(self, trouble: str) -> None:
+        """Show why replication makes no progress, at both sites; empty: it does."""
+        self._worker.last_error = self._standing.observed.trouble = trouble
+
+    def _has_copy(self) -> bool:
+        known = self._standing.known
+        return known is not None and bool(known.moment)
+
+    def _has_progress(self) -> bool:
+        """Tell whether an interrupted pass has stored something that the next one can use."""
+        known = self._standing.known
+        return known is not None and self._base == (known.term, known.moment)
+
+    def _check_pause(self) -> None:
+        """Raise Paused if either site has paused replication."""
+        state = self._standing.replication()
+        if state is not None and state.paused_at:
+            where = " and ".join(state.paused_at)
+            raise Paused(f"replication is paused at {where}; cfs site resume continues it")
 
     async def _look_over(self) -> None:
         async with self._passing:
             if self._follows():
                 await self.finish()
         async with self._connect() as link:
-            there: Site = await link.ask("site.state", GetSite())
+            there = await self._hear(link)
+            self._check_pause()
             if not there.can_call:  # for the day when it follows
                 invitation = await self._invite()
                 await link.ask("site.introduce", Introduce(invitation=invitation))
             await self._match_level(link)
-            await self.pass_over(link, there)
+            async with open_tasks() as nursery:
+                nursery.start_soon(self._listen, link)
+                await self.pass_over(link, there)
+                nursery.cancel_scope.cancel()
+
+    async def _hear(self, link: Link) -> Site:
+        there: Site = await link.ask("site.state", GetSite())
+        self._standing.observed.peer = there
+        return there
+
+    async def _listen(self, link: Link) -> None:
+        """Learn of the primary's pause and rate limit during a long pass."""
+        while True:
+            await trio.sleep(WATCH_S)
+            with suppress(CfsError):  # the pass meets and reports the same error
+                await self._hear(link)
+
+    # --- out of space
+
+    async def _wait_for_space(self) -> None:
+        """Report that this site is full, free what can be freed, and wait for the next attempt."""
+        observed = self._standing.observed
+        again = observed.full  # the first time, collecting garbage may be enough
+        self._retry_s = min(2 * self._retry_s, FULL_RETRY_S_MAX) if again else FULL_RETRY_S
+        observed.full = True
+        self._report("")
+        self._worker.state = "full"
+        _LOG.warning("site_full", retry_s=self._retry_s)
+        until, fitted = trio.current_time() + self._retry_s, None
+        while trio.current_time() < until and not self._woken and self._follows():
+            try:
+                async with self._passing:
+                    await self.finish()
+                    if self.busy:
+                        await self._unstage()
+                    self._check_pause()
+                    async with self._connect() as link:
+                        fits = await space.stored_bytes(link) <= (self._room() or 0)
+                        freed = again and fits and not fitted and await self._evict(link)
+                if freed or (fits and fitted is False):
+                    self._retry_s = FULL_RETRY_S
+                    until = trio.current_time() + FULL_RETRY_S
+                fitted = fits
+            except CfsError as error:
+                self._report(str(error))
+            await trio.sleep(FULL_RETRY_S)
+
+    async def _evict(self, link: Link) -> bool:
+        """Release data that the primary has deleted, if allowed; tell whether there was any."""
+        known = self._known()
+        if not known.moment or not space.may_evict(self._replica):
+            return False
+        self.busy = True
+        taken = await self._take(link, known)
+        before = read_replication(self._replica.state).evicted_moment
+        await self._replica.propose(commands.SetReplication(evicted_moment=known.moment))
+        released = await space.evict(
+            link, self._shards, shard_count=taken.shard_count, mark=taken.number,
+            since=known.moment, number=self._begin_pass(),
+        )  # fmt: skip
+        if released:
+            text = f"out of space: released the data of files that {known.peer} has deleted"
+            await self._replica.propose(commands.NoteEvent(kind="site", text=text))
+        else:
+            await self._replica.propose(commands.SetReplication(evicted_moment=before))
+        await self._unstage()
+        return bool(released)
+
+    async def _unstage(self) -> None:
+        """Give up everything that is staged, so that garbage can be collected."""
+        self._base = 0, 0
+        await self._all.repeat(
+            shard_commands.Unstage(number=self._begin_pass()), timeout_s=COMMAND_S
+        )
+        self.busy = False
+
+    # --- a pass
 
     async def _match_level(self, link: Link) -> None:
         """Raise a secondary that holds no data yet to the feature level of its primary.
@@ -202,7 +347,7 @@ class Follower:
         while True:
             period_s = RETRY_S if failed else read_settings(self._replica.state).site_period_s
             left_s = began + period_s - trio.current_time()
-            if left_s <= 0:
+            if left_s <= 0 or self._woken:
                 return
             await trio.sleep(min(left_s, LOOK_S))
 
@@ -232,9 +377,16 @@ class Follower:
             await self.bring(link, None)
 
     async def bring(self, link: Link, given: Moment | None) -> SiteRecord:
-        """Bring the next moment here, or the one given, for whom nothing disturbs."""
+        """Bring the next moment here, or the one given, for whom nothing disturbs.
+
+        A given moment is the last of a primary that has stopped for a failover. Writers wait for
+        it, so neither a pause nor the rate limit holds it up.
+        """
+        self._urgent = given is not None
         self.busy = True  # as long as something is staged and not shown
         await self.finish()
+        if not self._urgent:
+            self._check_pause()
         self._begin_pass()
         await self._garbage_rests()
         known = self._known()
@@ -246,12 +398,15 @@ class Follower:
         if any(self._lacking.values()):
             raise Unavailable("some data was collected while it was on its way: the next moment "
                               "brings what took its place")  # fmt: skip
-        await self._standing.change(known, msgspec.structs.replace(
-            known, showing=taken.number, moment_ms=asked_ms, handed=0
-        ))  # fmt: skip
+        async with self._deciding:
+            if not self._urgent:
+                self._check_pause()
+            await self._standing.change(known, msgspec.structs.replace(
+                known, showing=taken.number, moment_ms=asked_ms, handed=0
+            ))  # fmt: skip
         await self._mirror(taken)
         shown = await self.finish()
-        self.busy = False
+        self.busy = self._standing.observed.full = False
         _LOG.info("moment_shown", number=taken.number, records=came.records, data=came.carried)
         self._worker.progress = (
             f"{came.records} records and {came.carried} bytes of data came with the last moment"
@@ -293,9 +448,7 @@ class Follower:
         room = None if known.moment else self._room()
         if room is None:
             return
-        status: root.Status = await link.ask("root.status", root.GetStatus())
-        stores = [node.heartbeat.store for node in status.nodes if node.heartbeat is not None]
-        needed = sum(store.sealed_bytes for store in stores if store is not None)
+        needed = await space.stored_bytes(link)
         if needed > room:
             raise Refused(
                 f"{there.name} has {amount(needed)} of data, and {here.name} has room for "
@@ -347,7 +500,8 @@ class Follower:
         count = self._replica.cluster().shard_count
         _, uploader, ready = self._data
         await ready()
-        there = Relocator(shards=self._shards, data=DataPath(link.fragments, uploader, ready))
+        reader = Metered(link.fragments, self._spend)
+        there = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))
         chunks = Chunks(there, uploader)
         if self._base != (known.term, known.moment):  # what was staged is gone
             self._base = known.term, known.moment
@@ -358,6 +512,18 @@ class Follower:
             if self._staged.get(shard) != taken.number:
                 await self._stage_shard(link, shard, taken.number, known.moment, chunks)
         return chunks
+
+    def _rate(self) -> int:
+        """Return the rate limit. Raises Paused, which ends a wait for it."""
+        if self._urgent:
+            return 0
+        self._check_pause()
+        return rate_limit(self._replica.state, self._standing.observed)
+
+    async def _spend(self, count: int) -> None:
+        self._pace = self._pace or Pace(self._rate, lambda: False)
+        await self._pace.spend(count)
+        self._standing.observed.received_bytes += count
 
     async def _stage_shard(
         self, link: Link, shard: int, number: int, since: int, chunks: Chunks
@@ -373,13 +539,15 @@ class Follower:
             command = shard_commands.Unstage(number=self._number)
             await repeat(self._shards, group, command, timeout_s=COMMAND_S)
         chunks.lacking, chunks.unreadable = set(), self._unreadable.setdefault(shard, set())
-        while (piece := await self._patiently(stream.next)) is not None:
-            records = [
-                (key, b"" if value == GONE else value[1:]) for key, value in records_of(piece)
-            ]
-            lacking.difference_update(key for key, _ in records)
-            await self._stage(group, records, chunks, anew=anew, whole=anew and stream.whole)
-            anew = False
+        async with _kept_open(stream):
+            while (piece := await self._patiently(stream.next)) is not None:
+                await self._spend(len(piece))
+                records = [
+                    (key, b"" if value == GONE else value[1:]) for key, value in records_of(piece)
+                ]
+                lacking.difference_update(key for key, _ in records)
+                await self._stage(group, records, chunks, anew=anew, whole=anew and stream.whole)
+                anew = False
         if lacking:
             self._staged.pop(shard, None)
             self._unreadable[shard] |= lacking  # the next pass comes without
@@ -394,7 +562,7 @@ class Follower:
         for _ in range(TRIES):
             settled = await self._patiently(partial(chunks.settle, records))
             try:
-                for batch in _batches(settled):
+                for batch in batches(settled):
                     command = shard_commands.Stage(
                         records=tuple(batch), anew=anew, whole=whole, number=self._number
                     )
@@ -415,10 +583,10 @@ class Follower:
             except (Retryable, DeadlineExceeded) as error:
                 if trio.current_time() > limit:
                     raise
-                self._worker.last_error = str(error)
+                self._report(str(error))
                 await trio.sleep(RETRY_S)
             else:
-                self._worker.last_error = ""
+                self._report("")
                 return done
 
     async def _mirror(self, taken: Moment) -> None:
@@ -440,9 +608,10 @@ class Follower:
         if not known.showing:
             return known
         self._worker.state = "showing"
-        await self._all.stage(known.showing, Stage.HIDE, timeout_s=COMMAND_S)
-        command = shard_commands.Show(number=self._begin_pass())
-        await self._all.repeat(command, timeout_s=COMMAND_S)
+        async with self._standing.switching():
+            await self._all.stage(known.showing, Stage.HIDE, timeout_s=COMMAND_S)
+            command = shard_commands.Show(number=self._begin_pass())
+            await self._all.repeat(command, timeout_s=COMMAND_S)
         shown = msgspec.structs.replace(
             known, moment=known.showing, showing=0, arrived_ms=self._replica.now_ms()
         )
@@ -452,14 +621,17 @@ class Follower:
         return shown
 
 
-def _batches(records: Records) -> list[Records]:
-    """Cut records into what one entry takes; at least one, for a shard without any change."""
-    made: list[Records] = [[]]
-    size = 0
-    for key, value in records:
-        if size >= STAGE_BYTES:
-            made.append([])
-            size = 0
-        made[-1].append((key, value))
-        size += len(key) + len(value)
-    return made
+@asynccontextmanager
+async def _kept_open(stream: Incoming) -> AsyncIterator[None]:
+    """Keep the primary from closing a stream as idle: the data of one piece can take hours."""
+
+    async def remind() -> None:
+        while True:
+            await trio.sleep(KEEP_OPEN_S)
+            with suppress(CfsError):  # asking for the next piece meets the same error
+                await stream.keep_open()
+
+    async with open_tasks() as nursery:
+        nursery.start_soon(remind)
+        yield
+        nursery.cancel_scope.cancel()

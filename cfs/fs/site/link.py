@@ -30,6 +30,10 @@ class Incoming(Protocol):
         """
         ...
 
+    async def keep_open(self) -> None:
+        """Tell the other site that the stream is still wanted. Raises the error tree."""
+        ...
+
 
 class Link(Protocol):
     """A connection to the other site, as one of its members with the role `site`."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 
-from cfs.core.api.admin import A, Request, TokenCreate, UpgradeFinish
+from cfs.core.api.admin import A, Request, SiteStatus, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
+from cfs.core.root.commands import NoteEvent
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.commands.admin import AdminCommands, Table
+from cfs.fs.root.health.exposure import Observed
 from cfs.fs.root.jobs.runner import Jobs
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.replica import RootReplica
@@ -17,6 +19,7 @@ from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.snapshots import Snapshots
 from cfs.fs.root.workers import Worker
 from cfs.fs.site.conflicts import Client, Conflicts
+from cfs.fs.site.controls import Controls
 from cfs.fs.site.failback import Failback
 from cfs.fs.site.follower import Follower
 from cfs.fs.site.link import Link, Links
@@ -35,7 +38,7 @@ class Neighbour:
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
         snapshots: Snapshots, vault: Vault, data: DataPath, links: Links, worker: Worker,
         client: Client, room: Callable[[], int | None],
-        jobs: Jobs, resolve: Callable[[str], Awaitable[int]],
+        jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
         """To be set before anything runs: it makes invitations."""
@@ -52,11 +55,21 @@ class Neighbour:
         def enrol(invitation: str) -> Awaitable[None]:
             return links.enrol(replica, invitation)
 
-        standing = Standing(replica=replica, shards=all_shards, snapshots=snapshots)
+        def announce(text: str) -> Awaitable[int]:
+            return replica.propose(NoteEvent(kind="site", text=text))
+
+        standing = Standing(
+            replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
+            announce=announce,
+        )  # fmt: skip
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, standing=standing, room=room,
             raise_level=lambda: administer(UpgradeFinish()),
+        )  # fmt: skip
+        controls = Controls(
+            replica=replica, follower=self.follower, announce=announce,
+            status=lambda: administer(SiteStatus()),
         )  # fmt: skip
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
@@ -82,6 +95,7 @@ class Neighbour:
             **failback.table,
             **conflicts.table,
             **resolving.table,
+            **controls.table,
         }
         self.handlers: Mapping[str, Handler] = {
             **self.source.handlers, **takeover.handlers, **failback.handlers, **settings.handlers

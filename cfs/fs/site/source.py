@@ -16,6 +16,7 @@ from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import sites
 from cfs.core.root.records import get_counters
+from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.replica import RootReplica
@@ -72,6 +73,8 @@ class Source:
         if known is not None and known.peer != peer:
             raise Refused(f"{known.peer} is the other site already: it is to be forgotten first")
         if known is None or known.role == SiteRole.WRITES:
+            if is_paused(self._replica.state):
+                raise Refused(f"replication is paused at {self._replica.cluster().name}")
             if known is not None and known.opening:
                 raise Unavailable("this site is about to write: ask again")
             if known is None or (known.peer, known.moment) != (peer, request.shown):
@@ -112,11 +115,13 @@ class Source:
         state = await self._replica.read()
         known, can_call = read_site(state), self._can_call(state)
         name = self._replica.cluster().name
+        rate, observed = read_replication(state).rate, self._standing.observed
         if known is None:
-            return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call)
+            return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call, rate=rate)
         return site.Site(
             name=name, role=known.role, term=known.term, moment=known.moment,
             moment_ms=known.moment_ms, can_call=can_call, safe_failback=True,
+            paused=is_paused(state), rate=rate, full=observed.full, trouble=observed.trouble,
         )  # fmt: skip
 
     async def _yield(self, context: Context, request: site.Yield, _payload: Any) -> site.Moment:
@@ -161,11 +166,13 @@ class Source:
                         self._sure = True
                     async with self._connect() as link:
                         await self._compare(link, known)
+                self._standing.observed.peer = None
             await trio.sleep(WATCH_S)
 
     async def _compare(self, link: Link, known: SiteRecord) -> None:
         while self._sure and self._writes(known.term):
             there: site.Site = await link.ask("site.state", site.GetSite(), timeout_s=WATCH_S)
+            self._standing.observed.peer = there
             if there.role == SiteRole.WRITES and there.term > known.term:
                 await self._stop(known.term, there)
                 return

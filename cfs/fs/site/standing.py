@@ -11,16 +11,20 @@ the record of a site that writes opens them again.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, suppress
+
 import msgspec
 import structlog
 import trio
 
-from cfs.core.errors import Retryable
+from cfs.core.errors import CfsError, Retryable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, snapshots
 from cfs.core.root.sites import ABSENT, SITE_KEY, Opening, SiteRecord, SiteRole, read_site
 from cfs.fs.root.all_shards import AllShards
+from cfs.fs.root.health import exposure
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.snapshots import Snapshots
 
@@ -32,7 +36,14 @@ COMMAND_S = 15.0
 class Standing:
     """The root leader's hand on its site's record."""
 
-    def __init__(self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots) -> None:
+    def __init__(
+        self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
+        observed: exposure.Observed | None = None,
+        announce: Callable[[str], Awaitable[object]] | None = None,
+    ) -> None:  # fmt: skip
+        """`announce` records a change of roles as an event."""
+        self.observed = observed or exposure.Observed()
+        self._announce = announce
         self._replica = replica
         self._shards = shards
         self._snapshots = snapshots
@@ -44,12 +55,28 @@ class Standing:
         """The record as applied; None: there is no other site."""
         return read_site(self._replica.state)
 
+    def replication(self) -> exposure.Replication | None:
+        """Give the state of replication; None if there is no other site."""
+        replica = self._replica
+        name = replica.cluster().name
+        return exposure.assess(replica.state, name, replica.now_ms(), self.observed)
+
+    def switching(self) -> AbstractAsyncContextManager[None]:
+        """Keep snapshots from being taken while the shards switch to a new recovery point."""
+        return self._snapshots.excluded()
+
     async def change(self, was: SiteRecord | None, record: SiteRecord) -> SiteRecord:
         """Replace the record. Raises Retryable when it is not `was` any more."""
         stored = self._replica.state.get(SITE_KEY)
         if self.known != was:
             raise Retryable("what this site is to the other one has changed meanwhile")
         await self._replica.propose(commands.SetSite(record=record, was=stored or ABSENT))
+        event = _event(self._replica.cluster().name, was, record)
+        if event:
+            self.observed.peer = None  # it was reported for the old roles
+        if event and self._announce is not None:
+            with suppress(CfsError):  # the change itself is made, and its caller has to go on
+                await self._announce(event)
         return record
 
     async def lead(self, was: SiteRecord, term: int, *, alone: bool) -> SiteRecord:
@@ -89,3 +116,26 @@ class Standing:
             if kept.name == name:
                 return kept.epoch
         return (await self._snapshots.take(name, scope=ROOT_INO, path="/")).epoch
+
+
+def _event(name: str, was: SiteRecord | None, now: SiteRecord) -> str:
+    """Describe a change of the record for the event log; empty if the roles stay the same."""
+    peer = now.peer
+    if was is None:
+        primary, secondary = (name, peer) if now.role == SiteRole.WRITES else (peer, name)
+        return f"replication from {primary} to {secondary} begins"
+    if not peer:
+        return f"{was.peer} was forgotten: {name} is the only site"
+    if now.role == was.role:
+        merged = was.common and not now.common
+        return f"failback: {peer} replicates from {name} again" if merged else ""
+    if now.role == SiteRole.WRITES:
+        how = f"with all changes of {peer}"
+        if now.opening == Opening.ALONE or was.role == SiteRole.ASIDE:
+            how = f"without the last changes of {peer}, which wait for cfs failback"
+        return f"failover: {name} is the primary (term {now.term}), {how}"
+    if now.role == SiteRole.ASIDE:
+        return f"failover: {peer} has taken over; the last changes of {name} wait for cfs failback"
+    if was.role == SiteRole.ASIDE:
+        return f"failback: {name} replicates from {peer} again"
+    return f"failover: {name} has handed over to {peer} and is the secondary"

@@ -80,14 +80,15 @@ class Takeover:
 
     async def _status(self, _request: admin.SiteStatus, _by: str) -> admin.SiteStanding:
         name, known = self._replica.cluster().name, read_site(self._replica.state)
-        said = exposure.told(name, known, self._replica.now_ms(), self._follower.trouble)
-        if known is None:
+        state = self._standing.replication()
+        said = exposure.told(state)
+        if known is None or state is None:
             return admin.SiteStanding(name=name, role=SiteRole.WRITES.value, peer="", said=said)
         return admin.SiteStanding(
             name=name, role=known.role, peer=known.peer, term=known.term,
             moment_ms=known.moment_ms, arrived_ms=known.arrived_ms,
             behind_ms=self._replica.now_ms() - known.moment_ms if known.moment else None,
-            said=said,
+            paused=bool(state.paused_at), rate=state.rate, full=state.full, said=said,
         )  # fmt: skip
 
     async def _invite(self, request: admin.SiteInvite, _by: str) -> admin.Token:

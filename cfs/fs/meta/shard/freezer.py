@@ -20,6 +20,7 @@ from typing import Any, Protocol
 import trio
 
 from cfs.core.api import meta
+from cfs.core.api.snapshots import is_local
 from cfs.core.errors import Refused, from_wire
 from cfs.core.meta import commands, intents, read, results
 from cfs.fs.meta.leases.recalls import Recalls
@@ -141,7 +142,8 @@ class Freezer:
         async with self._marking:
             if not self._holds(epoch) or _in_doubt(self._group):
                 raise Refused("the shard was not held still long enough; try again")
-            _, (result,) = await self._propose(commands.TakeSnapshot(epoch=epoch))
+            take = commands.TakeLocalSnapshot if is_local(epoch) else commands.TakeSnapshot
+            _, (result,) = await self._propose(take(epoch=epoch))
         if isinstance(result, results.Failed):
             raise from_wire(result.error)
 

@@ -27,9 +27,8 @@ from cfs.net.token import TOKEN_VALID_S, issue_token
 
 TOKEN_VALID_S_MAX = 30 * 86_400
 OF_BOTH_SITES = (
-    admin.KeyRotate, admin.QuotaRemove, admin.QuotaSet, admin.SnapshotCreate, admin.SnapshotDelete,
-    admin.SnapshotSchedule, admin.TrashKeep, admin.S3KeyCreate, admin.S3KeyRemove,
-    admin.S3BucketSet, admin.S3BucketRemove, admin.S3DefaultsSet,
+    admin.KeyRotate, admin.QuotaRemove, admin.QuotaSet, admin.TrashKeep, admin.S3KeyCreate,
+    admin.S3KeyRemove, admin.S3BucketSet, admin.S3BucketRemove, admin.S3DefaultsSet,
 )  # fmt: skip
 """Change what a site that follows has from the other one."""
 _SETTABLE = (NodeState.IN, NodeState.DRAINING, NodeState.OUT)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from cfs.core.api import admin
-from cfs.core.errors import Malformed
-from cfs.core.root import commands, snapshots
+from cfs.core.api.snapshots import is_local
+from cfs.core.errors import Malformed, Refused
+from cfs.core.root import commands, sites, snapshots
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.snapshots import Snapshots
@@ -26,19 +27,48 @@ class SnapshotCommands:
 
     async def _create(self, request: admin.SnapshotCreate, _by: str) -> admin.Taken:
         _check_scope(request.scope)
-        taken = await self._worker.take(request.name, scope=request.scope, path=request.path)
-        return admin.Taken(epoch=taken.epoch, created_ms=taken.created_ms)
+        local = request.local or bool(sites.follows(self._replica.state))
+        if any(s.name == request.name for s in snapshots.visible(self._replica.state)):
+            raise Refused(f"there is a snapshot {request.name!r} already: choose another name")
+        taken = await self._worker.take(
+            request.name, scope=request.scope, path=request.path, local=local
+        )
+        return admin.Taken(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
 
     async def _delete(self, request: admin.SnapshotDelete, _by: str) -> admin.Done:
-        await self._worker.delete(request.name)
+        state = self._replica.state
+        epoch = next((s.epoch for s in snapshots.visible(state) if s.name == request.name), 0)
+        if not is_local(epoch):
+            self._refuse_at_secondary(f"it has no local snapshot {request.name!r}")
+        stored = next((s.name for s in snapshots.ready(state) if s.epoch == epoch), request.name)
+        await self._worker.delete(stored, local=is_local(epoch))
         return admin.Done()
 
     async def _schedule(self, request: admin.SnapshotSchedule, _by: str) -> admin.Kept:
         _check_scope(request.scope)
+        state = self._replica.state
+        local = request.local or bool(sites.follows(state))
+        if not request.keep and not request.local and not self._has_local_schedule(request.scope):
+            self._refuse_at_secondary(f"it has no local schedule for {request.path}")
+        if local:
+            self._worker.require_local()
+        command = commands.SetLocalSchedule if local else commands.SetSchedule
         await self._replica.propose(
-            commands.SetSchedule(scope=request.scope, path=request.path, keep=request.keep)
+            command(scope=request.scope, path=request.path, keep=request.keep)
         )
-        return admin.Kept(keep=request.keep)
+        remains = not local and self._has_local_schedule(request.scope)
+        return admin.Kept(keep=request.keep, local=local, local_remains=remains)
+
+    def _has_local_schedule(self, scope: int) -> bool:
+        known = snapshots.read_schedules(self._replica.state, local=True)
+        return any(one.scope == scope for one in known)
+
+    def _refuse_at_secondary(self, fact: str) -> None:
+        if primary := sites.follows(self._replica.state):
+            raise Refused(
+                f"{self._replica.cluster().name} follows {primary}, and {fact}: for a replicated "
+                f"one, run this at {primary}"
+            )
 
     async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashKept:
         if request.keep_s is not None:
@@ -49,8 +79,9 @@ class SnapshotCommands:
     async def _schedules(self, _request: admin.ScheduleList, _by: str) -> admin.Schedules:
         return admin.Schedules(
             schedules=tuple(
-                admin.Schedule(scope=s.scope, path=s.path, keep=s.keep)
-                for s in snapshots.read_schedules(self._replica.state)
+                admin.Schedule(scope=s.scope, path=s.path, keep=s.keep, local=local)
+                for local in (False, True)
+                for s in snapshots.read_schedules(self._replica.state, local=local)
             )
         )
 

@@ -7,5 +7,5 @@ kinds         what sentences of one kind have in common: alerts are made of that
 survival      how many further losses is survived now
 lag           which metadata replicas fall behind
 skew          whose clock is wrong
-exposure      how far the other site is
+exposure      the state of replication
 """

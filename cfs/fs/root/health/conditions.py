@@ -14,7 +14,7 @@ from cfs.core.api.root import Heartbeat, NodeStatus, WorkerStatus
 from cfs.core.api.store import StoreStat
 from cfs.core.kv import Reader
 from cfs.core.place.replicas import REPLICAS, size_of
-from cfs.core.root import findings, records, snapshots
+from cfs.core.root import findings, records, sites, snapshots
 from cfs.core.root.findings import FindingState
 from cfs.core.root.records import (
     CertificateRecord,
@@ -282,10 +282,12 @@ def not_kept(kv: Reader, workers: Iterable[WorkerStatus], now_ms: int) -> tuple[
     errors = {w.name: w.last_error for w in workers if w.last_error}
     found = []
     if error := errors.get("snapshots"):
-        if late := sorted({one.path or "/" for one, _ in snapshots.due(kv, now_ms)}):
+        due = snapshots.due(kv, now_ms, local=True)
+        due += [] if sites.follows(kv) else snapshots.due(kv, now_ms)
+        if late := sorted({one.path or "/" for one, _ in due}):
             said = f"snapshots that the schedules of {listed(late)} want fail: {error}"
             found.append(Problem(kinds.SNAPSHOTS_LATE, said))
-        if not snapshots.trash(kv).told:
+        if not snapshots.trash(kv).told and not sites.follows(kv):
             said = f"not every shard knows how long the trash keeps what is removed: {error}"
             found.append(Problem(kinds.TRASH_UNTOLD, said))
     if error := errors.get("quotas"):

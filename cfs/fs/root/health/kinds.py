@@ -179,6 +179,21 @@ SITE_LATE = Kind(
     fact="nothing new has reached the other site for a while",
     action="see that both run and reach each other",
 )  # fmt: skip
+SITE_PAUSED = Kind(
+    name="site_paused", severity=WARNING, after_s=HOUR_S,
+    fact="replication to the secondary site is paused",
+    action="cfs site resume",
+)  # fmt: skip
+SITE_FULL = Kind(
+    name="site_full", severity=CRITICAL, after_s=5 * MINUTE_S,
+    fact="the secondary site is out of space, so replication has stopped",
+    action="add storage there, delete its local snapshots, or delete data at the primary",
+)  # fmt: skip
+FAILBACK_DUE = Kind(
+    name="failback_due", severity=WARNING,
+    fact="after a failover the old primary's last changes are unmerged, and replication waits",
+    action="cfs failback; if the old primary is gone for good, cfs site forget",
+)  # fmt: skip
 
 # --- replicas of metadata
 

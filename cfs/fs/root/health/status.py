@@ -18,7 +18,7 @@ from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.api.root import NodeStatus, WorkerStatus
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
-from cfs.core.root import records, sites
+from cfs.core.root import records
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.nodes import read_settings
 from cfs.fs.root import upgrade
@@ -70,6 +70,8 @@ class StatusBuilder:
         self._asked_at = -TOTALS_AGE_S
         self.problems: tuple[Problem, ...] = ()
         """What the last status names."""
+        self.observed = exposure.Observed()
+        """The site's workers keep this up to date."""
 
     async def build(self) -> root.Status:
         """Give the status. Waits for shard leaders, `ASK_S` seconds at most."""
@@ -97,9 +99,9 @@ class StatusBuilder:
         )
         age_ms = now_ms - self._replica.cluster().created_ms
         notes += upgrade.open_ends(upgrade.standing(known.level, nodes), age_ms=age_ms)
-        site = sites.read_site(state)
-        hindered = next((w.last_error for w in workers if w.name == "site"), "")
-        notes += exposure.late(site, now_ms, settings.site_period_s, hindered)
+        replication = self.replication()
+        troubles += exposure.troubles(replication)
+        notes += exposure.notes(replication, settings.site_period_s)
         notes += conditions.refused_reads(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + missing
         if self._replica.degraded():
@@ -119,8 +121,13 @@ class StatusBuilder:
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(known, absent),
             meta_survives=min(survival.voters_left(known, nodes).values(), default=None),
-            site=exposure.told(known.name, site, now_ms, hindered),
+            site=exposure.told(replication),
         )
+
+    def replication(self) -> exposure.Replication | None:
+        """Give the state of replication; None if there is no other site."""
+        replica = self._replica
+        return exposure.assess(replica.state, self._view.map.name, replica.now_ms(), self.observed)
 
     def nodes(self) -> tuple[NodeStatus, ...]:
         """Give every node of the map with its last heartbeat."""

@@ -28,7 +28,7 @@ from cfs.core.api.trees import ControlJob, GetJob, TakeTree
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
 from cfs.core.root.records import JobRecord
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import PAST, SLOTS, slot_of
+from cfs.fs.client.numbers import PAST, slot_of, slot_of_epoch
 from cfs.fs.client.trash import TRASH
 from cfs.fs.client.tree_copy import TreeCopy, count
 from cfs.fs.root.commands.jobs import control
@@ -106,7 +106,8 @@ class TreeJobs:
             (
                 job.number
                 for job in active
-                if job.spec["source"] >= PAST and slot_of(job.spec["source"]) == epoch % SLOTS
+                if job.spec["source"] >= PAST
+                and slot_of(job.spec["source"]) == slot_of_epoch(epoch)
             ),
             0,
         )

@@ -123,6 +123,10 @@ class Resealer:
             if not await self._pass(work, current) and not work.unreadable:
                 break
         retired = await self._replica.propose(commands.RetireVolumeKeys(below=current))
+        if self._replica.require().level >= levels.SITE_CONTROLS:
+            await self._all.scan(
+                lambda at: shard_commands.PurgeRetired(after=at), timeout_s=COMMAND_S
+            )
         context.total = context.done
         return {
             "version": current, "chunks": work.chunks, "bytes": context.done,

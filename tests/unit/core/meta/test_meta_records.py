@@ -52,10 +52,17 @@ KEYS = {
     "pins": (keys.pins(1), "6c700000000000000001"),
     "condemned": (keys.condemned(SEGMENT), "63000102030405060708090a0b0c0d0e0f"),
     "deleted": (keys.deleted(7, 8), "4400000000000000070000000000000008"),
+    "local_version": (keys.local_version(keys.inode(4), 2), "7669000000000000000400000002"),
+    "local_index": (keys.local_version_index(2, keys.inode(4)), "6a00000002690000000000000004"),
+    "local_snapshots": (keys.LOCAL_SNAPSHOTS, "4d"),
     "state": (keys.STATE, "6d"),
 }
 
 RECORDS = {
+    "local_snapshots": (
+        records.LOCAL_SNAPSHOTS.encode(records.LocalSnapshots(numbers=(1, 3), highest=4), 0),
+        "01000000009292010304",
+    ),
     "inode": (
         records.INODE.encode(
             records.Inode(

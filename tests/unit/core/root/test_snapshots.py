@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from cfs.core.api.snapshots import is_local
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.root import commands as c
-from cfs.core.root import snapshots
+from cfs.core.root import sites, snapshots
 from cfs.core.root.snapshots import SLOTS
+from cfs.fs.client.numbers import of_present, seen_in, slot_of, slot_of_epoch
 from tests.unit.core.root.test_root_machine import CREATE, Root
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
@@ -97,3 +99,42 @@ def test_a_schedule_takes_what_is_due_and_keeps_its_count() -> None:
     root.do(c.SetSchedule(scope=5, path="/d", keep={}))
     assert [s.scope for s in snapshots.read_schedules(root.kv)] == [1]
     assert snapshots.due(root.kv, 10 * DAY_MS + 60 * HOUR_MS) == []
+
+
+def take_local(root: Root, name: str, now_ms: int = 1, schedule: str = "") -> int:
+    begin = c.BeginLocalSnapshot(name=name, scope=1, path="/", now_ms=now_ms, schedule=schedule)
+    return root.do(c.SettleSnapshot(epoch=root.do(begin), ready=True))
+
+
+def test_replication_neither_sends_nor_replaces_local_snapshots_and_schedules() -> None:
+    primary, secondary = made(), made()
+    take(primary, "monday")
+    take_local(primary, "private")
+    mine = take_local(secondary, "monday")
+    secondary.do(c.SetLocalSchedule(scope=1, path="/", keep={"hourly": 1}))
+    forged = tuple((key, b"") for key, _ in secondary.kv.scan(b"L", b"N"))
+    records = sites.shared(primary.kv) + forged
+    secondary.do(c.Mirror(records=records, next_snapshot=2, quota_version=0, quota_base=0))
+    shown = {one.name: one.epoch for one in snapshots.visible(secondary.kv)}
+    assert shown == {"monday@1": 1, "monday": mine}
+    assert slot_of_epoch(mine) != slot_of_epoch(1)
+    assert slot_of(seen_in(slot_of_epoch(mine), 77)) == slot_of_epoch(mine)
+    assert of_present(seen_in(slot_of_epoch(mine), 77), 0) == 77
+
+    secondary.do(c.Mirror(records=(), next_snapshot=2, quota_version=0, quota_base=0))
+    assert [one.epoch for one in snapshots.visible(secondary.kv)] == [mine]
+    assert len(snapshots.read_schedules(secondary.kv, local=True)) == 1
+
+
+def test_a_local_schedule_counts_and_expires_only_its_own_snapshots() -> None:
+    root = made()
+    root.do(c.SetLocalSchedule(scope=1, path="/", keep={"hourly": 2}))
+    tag = snapshots.tag("hourly", 1)
+    for hour in range(3):
+        take(root, f"h{hour}", hour * HOUR_MS + 1, schedule=tag)
+        assert len(snapshots.due(root.kv, hour * HOUR_MS + 2, local=True)) == 1
+        take_local(root, f"h{hour}", hour * HOUR_MS + 2, schedule=tag)
+        assert snapshots.due(root.kv, hour * HOUR_MS + 3, local=True) == []
+    (oldest,) = snapshots.expired(root.kv, local=True)
+    assert (oldest.name, is_local(oldest.epoch)) == ("h0", True)
+    assert snapshots.expired(root.kv) == []

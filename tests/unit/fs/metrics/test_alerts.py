@@ -21,6 +21,8 @@ SERIES = {
     "CfsFilesWait": 'cfs_client_silent_seconds{job="cfs", instance="a"} 20+60',
     "CfsChangesLost": 'cfs_client_lost_files{job="cfs", instance="a"} 3+0',
     "CfsS3Errors": 'cfs_s3_errors_total{job="cfs", instance="a", status="500"} 0+1',
+    "CfsSiteLagHigh": 'cfs_site_lag_seconds{job="cfs", instance="a"} 20+60',
+    "CfsSiteFailover": 'cfs_site_term{job="cfs", instance="a"} 1+1',
     "CfsNodeDown": 'cfs_cluster_node{job="cfs", name="s1", role="storage", state="down"} 1+0',
     "CfsReadsRefused": 'cfs_storage_refused_reads_total{job="cfs", instance="a"} 7+1',
 }
@@ -71,6 +73,35 @@ def story(tmp_path) -> Path:
 def test_every_alert_fires_at_its_problem(story):
     assert f"{len(list(rules()))} rules found" in promtool("check", "rules", RULES)
     assert "SUCCESS" in promtool("test", "rules", story)
+
+
+def test_alerts_keep_their_state_while_no_node_leads(tmp_path):
+    """Node a leads for 20 minutes, then nobody for 3, then b, which sees all well at minute 30."""
+    down = 'cfs_cluster_node{{job="cfs", instance="{}", name="s1", role="storage", state="{}"}}'
+    bare = 'cfs_cluster_problems{{job="cfs", instance="{}", kind="data_bare"}}'
+    lag = 'cfs_site_lag_seconds{{job="cfs", instance="{}"}}'
+    health = 'cfs_cluster_health{{job="cfs", instance="{}"}}'
+    series = {
+        health.format("a"): "1x19 stale", health.format("b"): "_x23 1x11 stale",
+        bare.format("a"): "1x19 stale", bare.format("b"): "_x23 1x6 0x4 stale",
+        lag.format("a"): "4000x19 stale", lag.format("b"): "_x23 4000x6 9x4 stale",
+        down.format("a", "down"): "1x19 stale", down.format("b", "down"): "_x23 1x6 stale",
+        down.format("b", "in"): "_x30 1x4 stale",
+    }  # fmt: skip
+    firing = 'ALERTS{alertname=~"CfsDataBare|CfsNodeDown|CfsSiteLagHigh", alertstate="firing"}'
+    counts = {19: 3, 21: 3, 23: 3, 24: 3, 30: 0, 38: 0}  # a second gap brings none of them back
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": f"count({firing}) or vector(0)", "eval_time": f"{minute}m",
+             "exp_samples": [{"labels": "{}", "value": count}]}
+            for minute, count in counts.items()
+        ],
+    }  # fmt: skip
+    path = tmp_path / "gap.yml"
+    path.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
+    assert "SUCCESS" in promtool("test", "rules", path)
 
 
 @pytest.mark.parametrize(("seconds", "said"), [(30, "30s"), (90, "90s"), (300, "5m"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -11,12 +12,16 @@ import trio
 import trio.testing
 
 from cfs.core.errors import Corrupt, Unavailable
+from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta.results import Shown
+from cfs.core.root.replication import SetReplication, set_replication
+from cfs.fs.meta.state.exporter import IDLE_S
 from cfs.fs.meta.state.moment import GONE, THERE
 from cfs.fs.meta.state.snapshot import piece_of
+from cfs.fs.root.health.exposure import Observed
 from cfs.fs.site import follower as module
-from cfs.fs.site.follower import Follower
+from cfs.fs.site.follower import Follower, Paused
 
 Answers = dict[tuple[int, int], Any]
 
@@ -45,11 +50,16 @@ class Site:
         self.asked: list[tuple[int, int]] = []
         self.breaks = 0
         """So many answers are lost."""
+        self.state = MemoryStore()
+        self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
-            replica=SimpleNamespace(cluster=lambda: SimpleNamespace(shard_count=2)),
+            replica=SimpleNamespace(
+                cluster=lambda: SimpleNamespace(shard_count=2), state=self.state
+            ),
             shards=self, all_shards=None, vault=None, connect=None,
             data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
-            standing=None, room=lambda: None,
+            standing=SimpleNamespace(observed=Observed(), replication=lambda: self),
+            room=lambda: None,
         )  # type: ignore[arg-type]  # fmt: skip
 
     async def ready(self) -> None:
@@ -127,5 +137,47 @@ def test_data_that_was_collected_meanwhile_comes_with_the_next_moment(
             await site.bring(8, [{}, {}], moment=6)
         assert 0 not in site.follower._staged
         assert site.follower._unreadable[0] == {b"e1"}  # the next pass brings the rest of it
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_the_rate_limit_holds_across_passes_and_a_pause_ends_the_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        set_replication(site.state, SetReplication(rate=1000))
+        pieces = [{b"i1": THERE + bytes(10_000)}] * 2
+        for number in (5, 6, 7):
+            await site.bring(number, pieces)
+        assert 50 <= trio.current_time() < 52  # the last of six pieces is a burst
+
+        async def pause() -> None:
+            await trio.sleep(3)
+            site.paused_at = ("site-a",)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pause)
+            with pytest.raises(Paused, match="at site-a"):
+                await site.bring(8, pieces)
+        assert trio.current_time() < 56
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_stream_is_kept_open_while_its_data_is_copied() -> None:
+    async def main() -> None:
+        reminded: list[float] = []
+
+        async def keep_open() -> None:
+            reminded.append(trio.current_time())
+            await trio.lowlevel.checkpoint()
+            raise Unavailable("a lost answer does not end the pass")
+
+        stream: Any = SimpleNamespace(keep_open=keep_open)
+        async with module._kept_open(stream):
+            await trio.sleep(3 * IDLE_S)
+        times = [0.0, *reminded, trio.current_time()]
+        assert max(b - a for a, b in itertools.pairwise(times)) < IDLE_S / 2
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

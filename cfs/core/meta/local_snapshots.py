@@ -1,0 +1,208 @@
+"""Local snapshots: snapshots that belong to one site, and that replication never touches.
+
+Ordinary snapshots (`versions`) live in the replicated records, so the primary decides about them at
+both sites. Local snapshots are an undo log beneath those records. Whatever changes an inode, an
+entry, a page, an extended attribute or inline data (a client, or a recovery point from the other
+site) first saves the old value, once for each local snapshot:
+
+    v key until4    the value of `key` in the snapshots after its previous version, up to `until`;
+                    empty if the key did not exist
+    j until4 key    index for deleting a snapshot
+    M               the numbers of the local snapshots
+
+A snapshot reads the first version at or after its own number, and the live record if there is none.
+The epochs inside the values are the primary's and play no part, so a local snapshot outlasts a
+change of roles, and a full resynchronization with a site whose history has diverged.
+
+The segments that a saved page names are counted in `keys.KEPT` buckets, like those of ordinary
+snapshots. That keeps the garbage collector away, and leads compaction and resealing to the page.
+"""
+
+from __future__ import annotations
+
+import errno
+import heapq
+import itertools
+from bisect import bisect_left
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from cfs.core.api.snapshots import LOCAL
+from cfs.core.errors import FsError, Refused
+from cfs.core.kv import Reader, prefix_end
+from cfs.core.meta import keys, versions
+from cfs.core.meta.keeping import DropLocalSnapshot, PurgeRetired, TakeLocalSnapshot
+from cfs.core.meta.records import INLINE, LOCAL_SNAPSHOTS, PRESENT, LocalSnapshots, Present
+from cfs.core.meta.results import Done, Scanned
+
+if TYPE_CHECKING:
+    from cfs.core.meta.draft import Draft
+
+STEP_RECORDS = 512
+"""Versions that one log entry looks at."""
+_ABSENT = b""
+_END = versions.EPOCH_MAX + 1
+_SAVED = frozenset(b"idexb")
+
+
+def read(kv: Reader) -> LocalSnapshots:
+    """Return the list of local snapshots."""
+    value = kv.get(keys.LOCAL_SNAPSHOTS)
+    return LocalSnapshots() if value is None else LOCAL_SNAPSHOTS.decode(value)
+
+
+def save(draft: Draft, key: bytes, *, removed: bool) -> None:
+    """Save the value of `key` for the local snapshots. Call this before changing or removing it."""
+    local, kv = draft.local, draft.kv
+    if not local.numbers or key[0] not in _SAVED:
+        return
+    newest = local.numbers[-1]
+    saved = _saved_since(kv, key, local)
+    if saved:
+        (version, value), *later = saved
+        if removed and value == _ABSENT and not later:  # temporary files leave nothing behind
+            _remove(draft, version, value)
+        return
+    old = kv.get(key)
+    if old is None and removed:
+        return
+    version = keys.local_version(key, newest)
+    kv.put(version, old or _ABSENT)
+    kv.put(keys.local_version_index(newest, key), PRESENT.encode(Present(draft.now), 0))
+    if old is not None and version.startswith(keys.KEPT_PAGES):
+        draft.refer_page(version, old, 1)
+
+
+def shows_live(kv: Reader, key: bytes, local: LocalSnapshots) -> bool:
+    """Tell whether a local snapshot shows the live value of `key`."""
+    return bool(local.numbers) and not _saved_since(kv, key, local)
+
+
+def saved_inline(kv: Reader, ino: int, inline_id: int) -> bytes | None:
+    """Return the record of inline data that only local snapshots still have."""
+    return next((value for _, value in _versions(kv, keys.inline(ino, inline_id)) if value), None)
+
+
+def take(draft: Draft, command: TakeLocalSnapshot) -> Done:
+    """Apply `TakeLocalSnapshot`."""
+    number, local = command.epoch - LOCAL, draft.local
+    if number in local.numbers:
+        return Done()
+    if not local.highest < number < _END:
+        raise Refused(f"local snapshot {number} comes too late: the shard is at {local.highest}")
+    if draft.kv.get(keys.SHOWING) is not None:
+        raise Refused("the shard is switching to a new recovery point; try again")
+    _write(draft, LocalSnapshots(numbers=(*local.numbers, number), highest=number))
+    return Done()
+
+
+def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
+    """Apply `DropLocalSnapshot`."""
+    number, kv = command.epoch - LOCAL, draft.kv
+    if not 0 < number < _END:
+        raise Refused(f"{command.epoch} is not the epoch of a local snapshot")
+    left = tuple(other for other in draft.local.numbers if other != number)
+    _write(draft, LocalSnapshots(numbers=left, highest=max(draft.local.highest, number)))
+    newer = next((other for other in left if other > number), _END)
+    start = command.after + b"\0" if command.after else keys.local_version_index(number, b"")
+    index = kv.scan(start, keys.local_version_index(newer, b""))
+    found = [key for key, _ in itertools.islice(index, STEP_RECORDS)]
+    removed = 0
+    for entry in found:
+        until, key = keys.epoch_at(entry, 1), entry[5:]
+        if not _needed(kv, key, until, left):
+            version = keys.local_version(key, until)
+            _remove(draft, version, kv.get(version) or _ABSENT)
+            removed += 1
+    return Scanned(changed=removed, after=found[-1] if len(found) == STEP_RECORDS else b"")
+
+
+def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
+    """Apply `PurgeRetired`."""
+    start = command.after + b"\0" if command.after else b"vb"
+    found = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
+    floor = draft.state.key_floor
+    retired = [key for key, value in found if value and INLINE.decode(value).key_version < floor]
+    for key in retired:
+        draft.kv.put(key, _ABSENT)
+    return Scanned(changed=len(retired), after=found[-1][0] if len(found) == STEP_RECORDS else b"")
+
+
+class View:
+    """The records of one local snapshot, as a `Reader`. Raises ESTALE if there is no such one."""
+
+    def __init__(self, kv: Reader, epoch: int) -> None:
+        self._kv = kv
+        self._number = epoch - LOCAL
+        if self._number not in read(kv).numbers:
+            raise FsError(errno.ESTALE, f"local snapshot {self._number} is gone")
+
+    def get(self, key: bytes) -> bytes | None:
+        """See `Reader.get`."""
+        if key[0] in _SAVED:
+            for _, value in _versions(self._kv, key, self._number):
+                return value or None
+        return self._kv.get(key)
+
+    def scan(
+        self, start: bytes, end: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `Reader.scan`; all keys of the range are of one kind."""
+        live = self._kv.scan(start, end, reverse=reverse)
+        both = heapq.merge(
+            self._saved(start, end, reverse=reverse), live, key=_key, reverse=reverse
+        )
+        for key, group in itertools.groupby(both, _key):
+            _, value = next(group)  # the merge is stable, so a saved value comes first
+            if value:
+                yield key, value
+
+    def _saved(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the saved value of each key in the range that has changed since the snapshot."""
+        found = self._kv.scan(b"v" + start, b"v" + end, reverse=reverse)
+        for key, group in itertools.groupby(found, lambda pair: keys.of_version(pair[0])[0]):
+            later = [pair for pair in group if keys.of_version(pair[0])[1] >= self._number]
+            if later:
+                yield key, min(later)[1]
+
+
+def _key(pair: tuple[bytes, bytes]) -> bytes:
+    return pair[0]
+
+
+def _versions(
+    kv: Reader, key: bytes, first: int = 0, stop: int = _END, *, reverse: bool = False
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the versions of one key whose `until` lies in `[first, stop)`."""
+    start, end = keys.local_version(key, first), keys.local_version(key, stop)
+    return (pair for pair in kv.scan(start, end, reverse=reverse) if len(pair[0]) == len(start))
+
+
+def _saved_since(kv: Reader, key: bytes, local: LocalSnapshots) -> list[tuple[bytes, bytes]]:
+    """List the versions of a key that were saved after the newest snapshot was taken."""
+    newest = local.numbers[-1]
+    if newest != local.highest:
+        return list(_versions(kv, key, newest))
+    version = keys.local_version(key, newest)  # the usual case needs no scan
+    value = kv.get(version)
+    return [] if value is None else [(version, value)]
+
+
+def _needed(kv: Reader, key: bytes, until: int, numbers: tuple[int, ...]) -> bool:
+    """Tell whether one of the snapshots reads this version."""
+    before = next(_versions(kv, key, 0, until, reverse=True), None)
+    place = bisect_left(numbers, keys.of_version(before[0])[1] + 1 if before else 0)
+    return place < len(numbers) and numbers[place] <= until
+
+
+def _remove(draft: Draft, version: bytes, value: bytes) -> None:
+    key, until = keys.of_version(version)
+    draft.kv.delete(version)
+    draft.kv.delete(keys.local_version_index(until, key))
+    if value and version.startswith(keys.KEPT_PAGES):
+        draft.refer_page(version, value, -1)
+
+
+def _write(draft: Draft, local: LocalSnapshots) -> None:
+    draft.local = local
+    draft.kv.put(keys.LOCAL_SNAPSHOTS, LOCAL_SNAPSHOTS.encode(local, 0))

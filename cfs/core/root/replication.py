@@ -1,0 +1,62 @@
+"""The operator's controls over replication: pause and rate limit.
+
+Each site has a record of its own, which the other site cannot change. Replication runs while
+neither site has paused it, at the lower of the two limits.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from cfs.core.kv import Reader, Writer
+from cfs.core.levels import SITE_CONTROLS
+from cfs.core.root import records
+from cfs.core.root.command import Command
+from cfs.core.root.sites import read_site
+
+
+class ReplicationRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """This site's controls."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    paused_term: int = 0
+    """The site term in which replication was paused, or 0. A failover ends the pause."""
+    rate: int = 0
+    """Bytes a second; 0: no limit."""
+    evicted_moment: int = 0
+    """The last recovery point of which a full secondary released data; see `cfs.fs.site.space`."""
+
+
+records.add_kind(ReplicationRecord)
+
+
+class SetReplication(Command, frozen=True, kw_only=True, tag="replication"):
+    """Change the fields of `ReplicationRecord` that are not None."""
+
+    LEVEL: ClassVar[int] = SITE_CONTROLS
+
+    paused_term: int | None = None
+    rate: int | None = None
+    evicted_moment: int | None = None
+
+
+def read_replication(kv: Reader) -> ReplicationRecord:
+    """Return this site's controls."""
+    return records.get(kv, ReplicationRecord, records.REPLICATION_KEY) or ReplicationRecord()
+
+
+def is_paused(kv: Reader) -> bool:
+    """Tell whether an operator of this site has paused replication."""
+    site = read_site(kv)
+    return site is not None and read_replication(kv).paused_term == site.term
+
+
+def set_replication(kv: Writer, command: SetReplication) -> int:
+    """Apply `SetReplication`."""
+    given = {k: v for k, v in msgspec.structs.asdict(command).items() if v is not None}
+    record = msgspec.structs.replace(read_replication(kv), **given)
+    kv.put(records.REPLICATION_KEY, records.encode(record))
+    return 0

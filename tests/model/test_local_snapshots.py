@@ -1,0 +1,218 @@
+"""Local snapshots against frozen copies of a POSIX tree, in every role that a site can have."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from cfs.core.api.meta import ExtentKind
+from cfs.core.api.snapshots import LOCAL
+from cfs.core.errors import FsError, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.core.kv import MemoryStore, prefix_end
+from cfs.core.meta import history, keys, local_snapshots, mirror, read
+from cfs.core.meta.commands import (
+    Command,
+    DropLocalSnapshot,
+    Evict,
+    Follow,
+    PurgeRetired,
+    RetireKeys,
+    Show,
+    Stage,
+    TakeLocalSnapshot,
+    Unstage,
+)
+from cfs.core.meta.records import INLINE, INODE
+from cfs.core.meta.resealing import Old, old_pages
+from tests.model.shard_world import World, check
+from tests.model.test_history import Frozen, _small_steps  # noqa: F401 - a fixture
+from tests.model.test_mirror import Followed, settled, shared
+
+NAMES = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2, "xattr": 3,
+         "reclaim": 2, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
+BYTES = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1, "copy": 3,
+         "punch": 2, "snapshot": 1, "drop": 1, "relocate": 2}  # fmt: skip
+LOCALLY = {"take_local": 2, "drop_local": 1}
+
+
+@pytest.fixture(autouse=True)
+def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_snapshots, "STEP_RECORDS", 5)
+    monkeypatch.setattr(mirror, "EVICT_PAGES", 2)
+
+
+def scan(world: World, step: Callable[[bytes], Command]) -> int:
+    """Run a command to the end of its scan; give how many records it changed."""
+    done = world.one(0, step(b""))
+    changed = done.changed
+    while done.after:
+        done = world.one(0, step(done.after))
+        changed += done.changed
+    return changed
+
+
+def under(kv: MemoryStore, prefix: bytes) -> dict[bytes, bytes]:
+    return dict(kv.scan(prefix, prefix_end(prefix)))
+
+
+class Keeper(Followed):
+    """A primary and a secondary; the secondary keeps local snapshots, also once it is promoted."""
+
+    def __init__(self, seed: int, *, dirs: int) -> None:
+        super().__init__(seed, dirs=dirs)
+        self.local_epoch = LOCAL
+        self.local: list[Frozen] = []
+
+    def take_local(self) -> None:
+        if self.world is not self.follower:
+            self.moment()
+        self.local_epoch += 1
+        self.follower.one(0, TakeLocalSnapshot(epoch=self.local_epoch))
+        frozen = Frozen(self, self.local_epoch)
+        frozen.world = self.follower
+        self.local.append(frozen)
+
+    def drop_local(self) -> None:
+        if not self.local:
+            return
+        gone = self.local.pop(self.random.randrange(len(self.local)))
+        self.follower.one(0, DropLocalSnapshot(epoch=gone.epoch))
+        with pytest.raises(FsError):
+            read.attr(gone.kv, ROOT_INO)
+        if self.world is self.follower:  # clients go on while the versions are trimmed
+            self.write()
+            self.create()
+        scan(self.follower, lambda after: DropLocalSnapshot(epoch=gone.epoch, after=after))
+
+    def compare(self) -> None:
+        super().compare()
+        self.compare_local()
+
+    def compare_local(self) -> None:
+        for frozen in self.local:
+            frozen.compare()
+
+    def resynchronize(self, source: World) -> None:
+        """Replace everything at the promoted site by the records of another history."""
+        records = sorted((k, settled(k, v)) for k, v in shared(source.kvs[0]).items())
+        self.follower.one(0, Follow())
+        self.follower.one(0, Stage(records=tuple(records), anew=True, whole=True))
+        while self.follower.one(0, Show(count=7)).left:
+            pass
+
+
+@pytest.mark.parametrize(
+    ("weights", "dirs", "promoted"),
+    [(NAMES, 12, {}), (BYTES, 2, {"reseal": 1})],
+    ids=["names", "bytes"],
+)
+@pytest.mark.parametrize("seed", range(4))
+def test_they_outlast_replication_failover_and_resynchronization(
+    seed: int, weights: dict[str, int], dirs: int, promoted: dict[str, int]
+) -> None:
+    keeper = Keeper(seed, dirs=dirs)
+    old_primary = keeper.world
+    keeper._go(100, weights | LOCALLY | {"moment": 2})
+    keeper.take_local()
+    keeper.take_over()
+    keeper.compare()
+    keeper.run(100, weights | LOCALLY | promoted)
+    keeper.take_local()
+    keeper.resynchronize(old_primary)
+    keeper.compare_local()
+    check(keeper.follower)
+
+    keeper.world = old_primary
+    while keeper.local:
+        keeper.drop_local()
+        keeper.compare_local()
+        check(keeper.follower)
+    assert not under(keeper.follower.kvs[0], b"v")
+
+
+def test_retiring_a_key_leaves_nothing_that_is_sealed_with_it() -> None:
+    keeper = Keeper(1, dirs=2)
+    keeper.take_over()
+    keeper._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
+    saved = [value for value in under(keeper.kv, b"vb").values() if value]
+    assert {INLINE.decode(value).key_version for value in saved} == {1}
+    found = old_pages(keeper.kv, Old(below=2, after=b"v")).pages
+    inline = [e for page in found for e in page.extents if e.kind is ExtentKind.INLINE]
+    assert inline
+    assert all(extent.inline for extent in inline)
+
+    keeper.reseal()
+    keeper.world.one(0, RetireKeys(below=2))
+    scan(keeper.world, lambda after: PurgeRetired(after=after))
+    assert old_pages(keeper.kv, Old(below=2)).pages == ()
+    assert not any(under(keeper.kv, b"vb").values())
+    keeper.compare()
+    check(keeper.world)
+
+
+def test_files_that_come_and_go_cost_nothing() -> None:
+    keeper = Keeper(2, dirs=1)
+    keeper.take_over()
+    keeper.take_local()
+    before = under(keeper.kv, b"i").keys()
+    keeper._go(200, {"create": 2, "write": 2, "unlink": 2, "reclaim": 2})
+    absent = [keys.of_version(k)[0] for k, value in under(keeper.kv, b"v").items() if not value]
+    assert read.totals(keeper.kv).inodes - len(before) < len(absent)
+    assert all(keeper.kv.get(key) is not None for key in absent)
+
+
+def test_none_is_taken_between_two_recovery_points_or_after_it_was_given_up() -> None:
+    world = World()
+    world.one(0, DropLocalSnapshot(epoch=LOCAL + 1))
+    with pytest.raises(Refused, match="too late"):
+        world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
+    world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), anew=True))
+    world.one(0, Show(count=1))
+    with pytest.raises(Refused, match="switching"):
+        world.one(0, TakeLocalSnapshot(epoch=LOCAL + 2))
+
+
+def test_the_primary_cannot_send_records_of_local_snapshots() -> None:
+    world = World()
+    world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
+    root = keys.inode(ROOT_INO)
+    forged = (keys.LOCAL_SNAPSHOTS, b""), (keys.local_version(root, 1), b""), (root, b"")
+    world.one(0, Stage(records=forged, anew=True, whole=True))
+    while world.one(0, Show()).left:
+        pass
+    assert world.kvs[0].get(root) is None
+    assert read.attr(history.past(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None:
+    evictions = 0
+    for seed in range(6):
+        keeper = Keeper(seed, dirs=2)
+        keeper._go(80, BYTES | {"create": 4})
+        keeper.moment()
+        keeper._go(30, BYTES | {"unlink": 8, "reclaim": 8})
+        world, kv, now = keeper.follower, keeper.follower.kvs[0], shared(keeper.kv)
+        gone = {} if whole else dict.fromkeys(keeper.there.keys() - now.keys(), b"")
+        world.one(0, Stage(records=tuple((now | gone).items()), anew=True, whole=whole))
+        before = shared(kv)
+        evictions += scan(world, lambda after: Evict(number=1, after=after))
+        assert scan(world, lambda after: Evict(number=2, after=after)) == 0
+        while world.one(0, Unstage()).left:
+            pass
+        for key in (key for key, value in shared(kv).items() if before[key] != value):
+            if key != keys.STATE:
+                assert key not in now
+                _assert_deleted(keeper.kv, key)
+        keeper.moment()  # compares all records
+        assert not under(kv, b"r\xff")
+    assert evictions
+
+
+def _assert_deleted(primary: MemoryStore, key: bytes) -> None:
+    if key[:1] == b"e":
+        ino, offset = keys.page_position(key)
+        inode = primary.get(keys.inode(ino))
+        assert inode is None or INODE.decode(inode).size <= offset
