@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import random
+import stat
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -35,6 +36,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import mirror
+from cfs.core.meta.records import INODE
 from cfs.core.root import commands
 from cfs.core.root.sites import SiteRole, read_site
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -617,6 +619,10 @@ class SitesRun:
             if ours != theirs:
                 keys = [k for k in ours.keys() | theirs.keys() if ours.get(k) != theirs.get(k)]
                 return f"shard {shard} in {len(keys)} records, {min(keys)!r}"
+            # A new primary finds the orphans of the previous one only at its reaper's next scans.
+            inodes = (INODE.decode(value) for key, value in ours.items() if key[:1] == b"i")
+            if any(stat.S_ISDIR(inode.mode) and not inode.nlink for inode in inodes):
+                return f"shard {shard} has not reclaimed a removed directory"
         return None
 
 
