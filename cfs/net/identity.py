@@ -7,6 +7,7 @@ leaves an identity that its bundle still covers.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import ssl
 from pathlib import Path
@@ -20,6 +21,7 @@ _BUNDLE = "ca.pem"
 _BEGIN = b"-----BEGIN CERTIFICATE-----"
 _NO_CHECK_TIME = 0x200000
 """`X509_V_FLAG_NO_CHECK_TIME` of OpenSSL's x509_vfy.h, for which `ssl` has no name."""
+_MFD_CLOEXEC = 1
 
 
 class Identity(NamedTuple):
@@ -85,12 +87,21 @@ class Identity(NamedTuple):
 
 def show(context: ssl.SSLContext, pem: bytes) -> None:
     """Have a context show a certificate; `pem` has its key, too."""
-    memory = os.memfd_create("identity", os.MFD_CLOEXEC)
+    memory = _memory_file()
     try:  # ssl reads keys from files only; this one has no name on any disk
         os.write(memory, pem)
         context.load_cert_chain(f"/proc/self/fd/{memory}")
     finally:
         os.close(memory)
+
+
+def _memory_file() -> int:
+    """Call memfd_create(2), which `os` lacks in the Python builds of conda-forge and uv."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"identity", _MFD_CLOEXEC)
+    if descriptor < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return descriptor
 
 
 def _replace(path: Path, content: bytes) -> None:

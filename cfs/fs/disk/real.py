@@ -30,6 +30,8 @@ _TEMPORARY = ".cfs-tmp-"
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
 
+_RWF_NOWAIT: int | None = getattr(os, "RWF_NOWAIT", None)
+"""Python builds for old versions of glibc, such as conda-forge's, have no preadv2(2)."""
 _NOT_NOW = frozenset({errno.EAGAIN, errno.EOPNOTSUPP, errno.EBADF})
 _libc = ctypes.CDLL(None, use_errno=True)
 _fallocate = _libc.fallocate64 if hasattr(_libc, "fallocate64") else _libc.fallocate
@@ -92,9 +94,11 @@ class RealFile:
 
     def pread_now(self, offset: int, length: int) -> bytes | bytearray | None:
         """Read what the page cache holds; None when the disk would have to be waited for."""
+        if _RWF_NOWAIT is None:
+            return None
         buffer = bytearray(length)
         try:
-            if os.preadv(self._descriptor, [buffer], offset, os.RWF_NOWAIT) == length:
+            if os.preadv(self._descriptor, [buffer], offset, _RWF_NOWAIT) == length:
                 return buffer
         except OSError as error:
             if error.errno not in _NOT_NOW:
@@ -111,7 +115,13 @@ class RealFile:
 
     def punch(self, offset: int, length: int) -> None:
         """See the port. EOPNOTSUPP where the file system cannot."""
-        mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE
+        self._fallocate(_FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, offset, length)
+
+    def allocate(self, offset: int, length: int) -> None:
+        """See the port. EOPNOTSUPP where the file system cannot."""
+        self._fallocate(_FALLOC_FL_KEEP_SIZE, offset, length)
+
+    def _fallocate(self, mode: int, offset: int, length: int) -> None:
         while _fallocate(self._descriptor, mode, offset, length) != 0:
             code = ctypes.get_errno()
             if code != errno.EINTR:
