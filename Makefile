@@ -4,6 +4,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STATE ?= .state
 MOUNT ?= mnt
+UP_OPTIONS ?=
 HOURS ?= 1
 BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
 THEN := $(foreach name,repair scrub trash,tests/system/test_$(name).py)
@@ -32,7 +33,7 @@ $(VENV)/clients/.installed: tests/system/clients.lock
 	touch $@
 
 up: setup
-	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) --newest-level
+	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) --newest-level $(UP_OPTIONS)
 
 down:
 	$(BIN)/cfs down --state $(STATE)

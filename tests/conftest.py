@@ -1,12 +1,27 @@
 """Chance is seeded: Hypothesis draws the same examples every time, and never judges by the clock.
 
 `HYPOTHESIS_SEARCH=1` lets it look further, for a developer who hunts.
+
+No test finds a cluster that was there before, such as that of `make up` or one in /var/lib/cfs.
 """
 
 import os
+from pathlib import Path
 
 from hypothesis import settings
+
+from cfs.cli import location
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.register_profile("search", deadline=None)
 settings.load_profile("search" if os.environ.get("HYPOTHESIS_SEARCH") else "seeded")
+
+
+def pytest_configure():
+    os.environ.pop(location.VARIABLE, None)
+    top = Path(__file__).parents[1]
+    places = (location.STATE, top / location.STATE, *location.remembered(), *location.MACHINE)
+    found = {i.member.cluster_id.hex() for place in places for i in location.identities(place)}
+    if found:
+        listed = os.environ.get(location.EXCLUDE_VARIABLE, "")
+        os.environ[location.EXCLUDE_VARIABLE] = ",".join((*sorted(found), listed))

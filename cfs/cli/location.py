@@ -11,7 +11,8 @@ In this order, and the first place that says anything decides:
 
 Each place is an identity's own directory, or one that holds such: `/var/lib/cfs` with `admin` and
 `meta` in it. With `--verbose` before the command, `cfs` says which was taken and why. When there is
-none, the error names all places that were looked at.
+none, the error names all places that were looked at. Directories that the caller cannot read are
+skipped. So are the clusters whose ids are in `CFS_EXCLUDE_CLUSTERS`: only 1. and 2. reach those.
 
 A command has all of it by the type of its parameter: `directory: Administrator`, `Anybody`,
 `Client`; `= ADMIN` where Python callers may leave it out. `MadeHere` is a
@@ -40,6 +41,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.root.member.directory import Membership, NodeDirectory
 
 VARIABLE = "CFS_DIR"
+EXCLUDE_VARIABLE = "CFS_EXCLUDE_CLUSTERS"
 STATE = Path(".state")
 ADMIN = STATE / "admin"
 """What is used where Python code calls a command without a directory."""
@@ -86,6 +88,9 @@ def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, st
     for cluster, places, why in _places(given):
         for place in places:
             found = [i for i in identities(place) if cluster in (b"", i.member.cluster_id)]
+            if why != VARIABLE and (allowed := [i for i in found if not _excluded(i)]) != found:
+                looked.append(f"{place} (except the clusters in {EXCLUDE_VARIABLE})")
+                found = allowed
             chosen = _chosen(found, roles, place)
             if chosen is not None:
                 return chosen, why
@@ -120,6 +125,19 @@ def client_in(place: Path) -> Path:
     """Return the client's directory that `place` is or contains, as `--dir` does for a mount."""
     inside = [] if (place / FILE_NAME).exists() else identities(place)
     return _chosen(inside, CLIENTS, place) or place
+
+
+def _refuse_excluded(default: Path) -> None:
+    """Raise ConfigurationError if a directory that was not named holds an excluded cluster."""
+    if os.environ.get(EXCLUDE_VARIABLE) and any(map(_excluded, identities(default))):
+        raise ConfigurationError(
+            f"the cluster in {default} is listed in {EXCLUDE_VARIABLE}: name it with --dir"
+        )
+
+
+def _excluded(identity: Identity) -> bool:
+    listed = os.environ.get(EXCLUDE_VARIABLE, "").lower().replace(",", " ").split()
+    return identity.member.cluster_id.hex() in listed
 
 
 def mount_of(path: Path) -> Mount | None:
@@ -234,6 +252,8 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
             return value
         source = context.get_parameter_source(str(option.name))
         if source is not None and source.name == "COMMANDLINE":
+            if os.path.exists(value) and not os.access(value, os.R_OK):  # noqa: PTH110 - no EACCES
+                raise typer.BadParameter(f"{value} is not readable: use sudo, or name another")
             inside = [] if (value / FILE_NAME).exists() else identities(value)
             return _chosen(inside, roles, value) or value
         if context.params.get("foreground"):
@@ -241,7 +261,7 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
                 "name the client's directory with --dir: others find this process by it"
             )
         if any(context.params.get(name) for name in _INSTEAD):
-            return value
+            return Path(os.devnull) if any(map(_excluded, identities(value))) else value
         given = [context.params.get(name) for name in _NAMING]
         found, why = find(roles, tuple(Path(path) for path in given if path))
         if context.find_root().params.get("verbose"):
@@ -254,14 +274,30 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
 def _state_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
     """Give what `cfs up` made here where nothing is typed."""
     source = context.get_parameter_source(str(option.name))
-    if value.exists() or source is None or source.name == "COMMANDLINE":
+    if source is None or source.name == "COMMANDLINE":
         return value
-    return next((state for state in remembered() if state.exists()), value)
+    found = next(filter(os.path.exists, (value, *remembered())), value)
+    _refuse_excluded(found)
+    return found
+
+
+def _state_for_up(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
+    source = context.get_parameter_source(str(option.name))
+    if source is not None and source.name != "COMMANDLINE":
+        _refuse_excluded(value)
+    return value
 
 
 def _option(who: str, roles: tuple[str, ...], **more: Any) -> Any:
+    # With `readable`, typer would refuse an unreadable default before the callback can replace it.
     return typer.Option(
-        "--dir", "--state", help=who, callback=_finder(roles), show_default=FOUND, **more
+        "--dir",
+        "--state",
+        help=who,
+        callback=_finder(roles),
+        show_default=FOUND,
+        readable=False,
+        **more,
     )
 
 
@@ -280,6 +316,10 @@ MadeHere = Annotated[
     Path, typer.Option("--state", "--dir", help="What `cfs up` was given.", callback=_state_of)
 ]
 """Of a whole cluster on this machine; with `= STATE`."""
+MakeHere = Annotated[
+    Path, typer.Option("--state", "--dir", help="Where everything is kept.", callback=_state_for_up)
+]
+"""The state of `cfs up` itself; with `= STATE`."""
 Beside = Annotated[
     Path | None,
     typer.Option("--dir", "--state", hidden=True, help="Not needed: the path says which cluster."),

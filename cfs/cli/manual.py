@@ -42,6 +42,10 @@ _WHICH = (
     "",
     "Each may be an identity's own directory or one that holds several, as /var/lib/cfs does.",
     "--state is another word for --dir.",
+    "",
+    "Directories that you cannot read are skipped. So are the clusters listed in the variable",
+    "CFS_EXCLUDE_CLUSTERS (cluster_id of 'cfs status --json', separated by commas): name those",
+    "with --dir or CFS_DIR.",
 )
 _VALUES = (
     "Sizes, rates and counts are written 800K, 10G, 1.5 TiB, 100000; K is 1024.",

@@ -22,7 +22,7 @@ from cfs.cli import cluster, mount, node, processes, s3_beside
 from cfs.cli.address import is_free
 from cfs.cli.configuration import FILE_NAME
 from cfs.cli.daemons import daemons, daemons_of
-from cfs.cli.location import STATE, remember
+from cfs.cli.location import STATE, MakeHere, remember
 from cfs.cli.process import configuration_of
 from cfs.cli.quantity import ConfigurationError, parse_profile, profile_for
 from cfs.cli.report import Json, report
@@ -63,9 +63,7 @@ NewestLevel = Annotated[
 
 def up(
     context: typer.Context,
-    state: Annotated[
-        Path, typer.Option("--state", "--dir", help="Where everything is kept.")
-    ] = STATE,
+    state: MakeHere = STATE,
     mountpoint: Annotated[
         Path, typer.Option("--mount", help="Where to mount.", parser=Path)
     ] = Path("mnt"),

@@ -142,3 +142,52 @@ def test_who_is_a_member_already_is_told_to_join_as_an_administrator(made, asked
     made.make(tmp_path / "lib/client", "client")
     with pytest.raises(ConfigurationError, match="cfs node token --role admin"):
         asked()
+
+
+def test_a_directory_that_the_caller_cannot_read_is_skipped(made, asked, tmp_path, monkeypatch):
+    """Root may read everything, so the refusals that another user meets are put in."""
+    closed = made.make(".state/admin", "admin")
+    mine = made.make(tmp_path / "etc/admin", "admin")
+    access, read_bytes = os.access, Path.read_bytes
+
+    def read_unless_closed(path):
+        if closed in path.parents:
+            raise PermissionError(13, "Permission denied", str(path))
+        return read_bytes(path)
+
+    monkeypatch.setattr(
+        os, "access", lambda path, mode: Path(path) != closed and access(path, mode)
+    )
+    monkeypatch.setattr(Path, "read_bytes", read_unless_closed)
+    assert asked() == mine
+    assert asked("--on", "somewhere") == location.ADMIN
+    with pytest.raises(SystemExit) as refused:
+        asked("--dir", str(closed))
+    assert refused.value.code == 2
+
+
+def test_an_excluded_cluster_is_reached_only_by_naming_it(made, asked, tmp_path, monkeypatch):
+    excluded = made.make(".state/admin", "admin", b"\xab")
+    monkeypatch.setenv(location.EXCLUDE_VARIABLE, "00,AB")
+    with pytest.raises(ConfigurationError, match=location.EXCLUDE_VARIABLE):
+        asked()
+    assert asked("--on", "somewhere") != excluded
+    assert made.make(tmp_path / "lib/admin", "admin", b"other") == asked()
+    assert asked("--dir", ".state") == excluded
+    monkeypatch.setenv(location.VARIABLE, ".state")
+    assert asked() == excluded
+
+
+@pytest.mark.parametrize("kind", [location.MadeHere, location.MakeHere])
+def test_up_and_down_leave_an_excluded_cluster_alone_unless_it_is_named(made, monkeypatch, kind):
+    app = typer.Typer()
+
+    @app.command()
+    def show(state: kind = location.STATE) -> None:
+        typer.echo(state)
+
+    made.make(".state/admin", "admin", b"\xab")
+    assert CliRunner().invoke(app).output == ".state\n"
+    monkeypatch.setenv(location.EXCLUDE_VARIABLE, "ab")
+    assert isinstance(CliRunner().invoke(app).exception, ConfigurationError)
+    assert CliRunner().invoke(app, ["--state", ".state"]).output == ".state\n"
