@@ -72,12 +72,12 @@ class MetaNode:
         begins_empty = process.home.begins_empty()
         self._open(directory, rebuilt=begins_empty)
         begin_empty(self.log, self.state, process.home.rebuilding())
-        self.host = Host(
+        self.host: Host = Host(
             node=node,
             log=self.log,
             state=self.state,
             machines=self._machine,
-            send=PoolSender(node=node, pool=process.pool),
+            send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
             threads=process.threads,
             seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
             inline_log=process.ports.inline_log,
@@ -106,6 +106,8 @@ class MetaNode:
             trash_clock=AgreedClock(process.clock, lambda: process.view.ahead_ms),
             level=lambda: process.view.map.level,
             belongs=self._numbers.belongs,
+            is_full=self.host.room.is_full,
+            admit=self.host.catch_up.admit,
         )
         self.journals = JournalService(self.host, self.service.led, self._numbers.belongs)
         self.leaders = Leaders(
@@ -115,6 +117,9 @@ class MetaNode:
         self.service.transactions.leaders = self.leaders
         self.office = self._root_office(uploader)
         self.leaders.serve(self.office.handlers)
+
+    def _is_disk_full(self) -> bool:
+        return bool(self.host.room.lacks)
 
     def _root_office(self, uploader: Uploader) -> RootOffice:
         process = self.process
@@ -167,7 +172,11 @@ class MetaNode:
             ),
         )
         try:
-            self.log = Wal(log_directory, doubt_short_tails=False)
+            self.log = Wal(
+                log_directory,
+                doubt_short_tails=False,
+                reserve_bytes=process.ports.meta_reserve_bytes,
+            )
             self.store = process.ports.state_store()
             self.state = State(self.store)
         except (Corrupt, lmdb.Error, *UNREADABLE) as error:

@@ -17,7 +17,7 @@ from cfs.core.kv import InstantStore
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.disk.whole import FileNote, Note
-from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.kv.lmdb_store import LmdbStore, largest_map_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.root.member.directory import NodeDirectory
 from cfs.fs.root.member.heartbeat import rss_anon_bytes
@@ -47,6 +47,8 @@ class Ports(Protocol):
     core_count: int
     inline_log: bool
     """Write a metadata node's log in the event loop: for the simulator."""
+    meta_reserve_bytes: int
+    """Preallocated for a metadata node's log, and again for its state, against a full disk."""
 
     def network(self, counters: Counters) -> Network:
         """Give the transport that shows this node's identity."""
@@ -77,6 +79,7 @@ class SystemPorts:
     """The machine itself; the process lives in `directory`."""
 
     inline_log = False
+    meta_reserve_bytes = 32 << 20
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -105,7 +108,7 @@ class SystemPorts:
             owner=(member.cluster_id, member.node_id),
             name=str(path),
         )
-        return LmdbStore(path)
+        return LmdbStore(path, map_bytes=largest_map_bytes(), reserve_bytes=self.meta_reserve_bytes)
 
     def disks(self) -> list[DiskPath]:
         """See `Ports.disks`."""

@@ -70,6 +70,10 @@ class InstantStore(Store, Protocol):
         """Open a view of this instant. Reading it may raise Unavailable: open another."""
         ...
 
+    def is_low(self) -> bool:
+        """Tell whether little but the store's reserve is left of its disk."""
+        ...
+
 
 def prefix_end(prefix: bytes) -> bytes:
     """Give the smallest key greater than every key with `prefix` (not all 0xff)."""

@@ -120,6 +120,9 @@ class SimStore:
             else:
                 self._pairs[key] = bytes(value)
 
+    def is_low(self) -> bool:
+        return False
+
     def bytes_used(self) -> int:
         return 4096 * (1 + len(self._pairs) // 16)
 

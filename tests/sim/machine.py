@@ -109,6 +109,8 @@ class SimPorts:
     """See `cfs.cli.ports.Ports`."""
 
     inline_log = True
+    meta_reserve_bytes = 32 << 10
+    """So small that full disks use it up."""
     core_count = 4
 
     def __init__(self, machine: Machine, life: Life) -> None:

@@ -222,6 +222,55 @@ def test_a_metadata_node_with_a_full_disk_keeps_nothing_and_goes_on_when_there_i
         assert path.read_bytes() == b"%d" % number
 
 
+def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_path):
+    made = Cluster(tmp_path / "state", tmp_path / "mnt")
+    options = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 16)
+    image = Image(tmp_path / "meta", META_BYTES)
+    accepted = []
+
+    def add_files():
+        """Add small files; return how long a refusal took, or None if there was none."""
+        for _ in range(50):
+            path, began = made.mount / f"name-{len(accepted)}", time.monotonic()
+            try:
+                path.write_bytes(path.name.encode())
+            except OSError as error:
+                assert error.errno == errno.ENOSPC  # noqa: PT017 - it ends a loop
+                return time.monotonic() - began
+            accepted.append(path)
+        return None
+
+    try:
+        made.up(*options)
+        stop(made, "meta1")
+        for part in ("wal", "state"):
+            move(made.state / "meta1" / part, image.mount / part)
+        made.up(*options)
+        assert add_files() is None
+        filler = image.fill()
+        assert until(add_files, seconds=10 * LENIENT, what="a write is refused") < 1 * LENIENT
+        until(
+            lambda: any("meta1 is full" in problem for problem in made.status()["problems"]),
+            seconds=10 * LENIENT, what="the status names the disk",
+        )  # fmt: skip
+        for _ in range(25):
+            accepted.pop(0).unlink()
+            image.fill()  # the other program takes whatever becomes free
+        cfs("umount", made.mount)
+        made.kill("meta1")
+        until(lambda: not runs(made, "meta1"), seconds=30, what="meta1 has ended")
+        image.fill()
+        made.up(*options)
+        accepted.pop(0).unlink()
+        assert not (made.mount / "name-0").exists()
+        assert [path.read_text() for path in accepted] == [path.name for path in accepted]
+        filler.unlink()
+        until(lambda: add_files() is None, seconds=10 * LENIENT, what="writes work again")
+    finally:
+        made.down()
+        image.remove()
+
+
 def _said_full(cluster):
     """The status names the disk, and no shard is led there."""
     status = cluster.status()

@@ -318,6 +318,8 @@ class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     results: tuple[OpResult, ...]
     limits: int = 0
     """Version of the set of what is limited by quotas; 0: nothing ever was. See `GetLimits`."""
+    full: bool = False
+    """The shard's disks are full: acknowledge nothing more to programs that needs space."""
 
 
 # --- reads -------------------------------------------------------------------------------------

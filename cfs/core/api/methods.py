@@ -72,6 +72,8 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     messages: tuple[bytes, ...]
     outcomes: tuple[bytes, ...] = ()
     """What the sender made of entries that it tells to be committed: `fs.meta.replicas.applier`."""
+    disk_full: bool = False
+    """The sender's disk is full: see `fs.meta.log.disk_room`."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -64,6 +64,8 @@ class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     unknown: tuple[int, ...] = ()
     trash: bool = False
     """Some of these shards keep what is removed: commit it before."""
+    full: tuple[int, ...] = ()
+    """The shards whose disks are full; see `MutateReply.full`."""
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

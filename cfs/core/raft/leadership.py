@@ -21,6 +21,7 @@ from cfs.core.raft.membership import encode_config, leave_joint, members_of, nex
 from cfs.core.raft.message import (
     Append,
     AppendReply,
+    Backfill,
     Beat,
     BeatReply,
     Dropped,
@@ -176,6 +177,12 @@ class Leadership:
         if (progress := self.peers.get(peer)) is not None:
             progress.snapshot_ended(ok=ok)
 
+    def backfill(self, event: Backfill) -> None:
+        """Send compacted entries that the host has kept; the replies count like any others."""
+        if event.peer in self.peers:
+            previous_index = event.entries[0].index - 1
+            self._send_entries(event.peer, previous_index, event.previous_term, event.entries)
+
     def advance(self) -> None:
         """Commit what a quorum holds durably."""
         replica = self._replica
@@ -318,6 +325,12 @@ class Leadership:
         previous_index = progress.next_index - 1
         previous_term = replica.log.term_at(previous_index)
         assert previous_term is not None, (previous_index, replica.log.base_index)
+        self._send_entries(peer, previous_index, previous_term, entries)
+
+    def _send_entries(
+        self, peer: int, previous_index: int, previous_term: int, entries: tuple[Entry, ...]
+    ) -> None:
+        replica = self._replica
         replica.send(
             Append(
                 group=replica.group,

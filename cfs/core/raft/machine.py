@@ -25,6 +25,7 @@ from cfs.core.raft.message import (
     AnyMessage,
     Append,
     AppendReply,
+    Backfill,
     Beat,
     BeatReply,
     Compact,
@@ -150,6 +151,9 @@ class Machine(View):
             case SnapshotSent(peer=peer, ok=ok):
                 if leadership is not None:
                     leadership.snapshot_sent(peer, ok=ok)
+            case Backfill():
+                if leadership is not None:
+                    leadership.backfill(event)
             case SnapshotRestored():
                 self._snapshot_restored(event)
             case Transfer(peer=peer):

@@ -12,7 +12,8 @@ One machine per replica of a group. The host calls `machine.step(event)` and exe
   host's.
 * `SendSnapshot` asks the host to stream the group's state to a peer, out of band, and to step
   `SnapshotSent` when it ended. On the receiver the host, having made the state durable, steps
-  `SnapshotRestored`.
+  `SnapshotRestored`. A host that keeps compacted entries elsewhere may send them after the
+  snapshot, or instead of one, by stepping `Backfill`.
 """
 
 from __future__ import annotations
@@ -238,6 +239,17 @@ class SnapshotSent(Event, frozen=True, kw_only=True):
 
     peer: int
     ok: bool
+
+
+class Backfill(Event, frozen=True, kw_only=True):
+    """Send `peer` these committed entries, which the log no longer holds. Ignored unless leading.
+
+    `previous_term` is the term of the entry before the first. The host paces and repeats them.
+    """
+
+    peer: int
+    previous_term: int
+    entries: tuple[Entry, ...]
 
 
 class SnapshotRestored(Event, frozen=True, kw_only=True):

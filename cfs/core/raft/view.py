@@ -105,6 +105,11 @@ class View:
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None
         return progress.match_index if progress is not None else 0
 
+    def has_heard(self, peer: int, *, within_ms: int) -> bool:
+        """Tell whether this replica leads and `peer`, a member, has answered it this recently."""
+        progress = self._leadership.peers.get(peer) if self._leadership is not None else None
+        return progress is not None and self._replica.now_ms - progress.heard_ms < within_ms
+
     @property
     def lease_holds(self) -> bool:
         """Say whether a read would be answered at once, as of the last Tick."""

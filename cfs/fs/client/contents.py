@@ -398,6 +398,7 @@ class Contents:
             and client.session.trusted(file.inode.shard)
             and client.buffer.admits(count, file)
             and client.space.admits(count)
+            and not client.session.is_full(file.inode.shard)
             and client.quotas.admits(file, _end(file, at, count))
         )
 
@@ -411,6 +412,8 @@ class Contents:
                 raise FsError(errno.ETIMEDOUT)
             if not client.session.trusted(file.inode.shard):
                 await client.session.ensure(file.inode.shard, deadline)
+            elif client.session.is_full(file.inode.shard):
+                client.session.check_space(file.inode.shard)
             elif not file.inode.writable:
                 if taken:  # another writer took it before room was charged: let that one finish
                     await trio.sleep(min(WAY_PAUSE_S_MAX, WAY_PAUSE_S * 2**taken))

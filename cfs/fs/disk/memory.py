@@ -39,7 +39,7 @@ _Number = tuple[str, int, int]
 class _Content:
     """The bytes of a file: as they read now, as they were at the last sync, what came between."""
 
-    __slots__ = ("durable", "durable_holes", "holes", "lost", "now", "pending")
+    __slots__ = ("durable", "durable_holes", "holes", "lost", "now", "pending", "reserved")
 
     def __init__(self) -> None:
         self.now = bytearray()
@@ -49,9 +49,11 @@ class _Content:
         self.pending: list[_Write | _Number] = []
         self.lost = False
         """Memory has bytes that the disk will never have."""
+        self.reserved = 0
+        """Blocks are allocated up to this offset, even beyond the end of the file."""
 
     def allocated(self) -> int:
-        return (-(-len(self.now) // BLOCK) - len(self.holes)) * BLOCK
+        return (-(-max(len(self.now), self.reserved) // BLOCK) - len(self.holes)) * BLOCK
 
     def change(self, operation: _Write | _Number) -> None:
         _change(self.now, self.holes, operation)
@@ -242,6 +244,8 @@ class MemoryDirectory:
     def reserve(self, content: _Content, count: int) -> int:
         """Give how many of `count` bytes more fit into `content`; raise ENOSPC when none does."""
         room = self.capacity - self._used() + -len(content.now) % BLOCK
+        if (ahead := content.reserved - len(content.now)) > 0:
+            room = max(0, self.capacity - self._used()) + ahead
         if count and room <= 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return min(count, max(0, room))
@@ -311,9 +315,18 @@ class MemoryFile:
         self._touch()
         self._content.change(("punch", offset, length))
 
+    def allocate(self, offset: int, length: int) -> None:
+        """See the port; the range begins no later than the blocks end."""
+        content = self._content
+        missing = offset + length - max(len(content.now), content.reserved)
+        if missing > self._directory.usage()[1]:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        content.reserved = max(content.reserved, offset + length)
+
     def truncate(self, size: int) -> None:
         """See the port."""
         self._touch()
+        self._content.reserved = 0
         self._content.change(("truncate", size, 0))
 
     def size(self) -> int:

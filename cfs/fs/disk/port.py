@@ -45,6 +45,10 @@ class File(Protocol):
         """Free the blocks wholly inside the range; reads there give zeroes; size stays."""
         ...
 
+    def allocate(self, offset: int, length: int) -> None:
+        """Allocate blocks for later writes to the range; size stays. Truncating frees them."""
+        ...
+
     def truncate(self, size: int) -> None:
         """Set the size."""
         ...

@@ -30,7 +30,9 @@ All calls may come from any thread; writes exclude one another.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
+import shutil
 import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -41,6 +43,8 @@ import lmdb
 from crc32c import crc32c
 
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
+from cfs.fs.disk.real import RealFile
+from cfs.fs.disk.reserve import Reserve
 from cfs.fs.kv.examine import FIRST_S, PROGRESS, Examination
 from cfs.fs.kv.pages import cut_of
 
@@ -55,6 +59,8 @@ _BATCH_PAIRS_FIRST = 8
 _BATCH_PAIRS = 256
 """Pairs a scan reads under the lock before it yields: bounds how long it holds up a resize."""
 _BATCH_BYTES = 1 << 18
+_WRITE_BYTES_MAX = 1 << 20
+"""A disk with more free space than this did not cut a write short."""
 _DISK_ERRORS = (errno.EIO, errno.ENOSPC, errno.EROFS, errno.EACCES, errno.EPERM, errno.ENOMEM)
 
 _pack_crc: Callable[[int], bytes] = struct.Struct("<I").pack
@@ -65,7 +71,7 @@ class LmdbStore:
     """A durable `Store` in the directory `path`, which is made when missing.
 
     Raises Corrupt when the environment or a value is damaged, NoSpace when the disk or the map is
-    full.
+    full. Up to `reserve_bytes` are kept allocated beyond the end of the file.
     """
 
     def __init__(
@@ -75,6 +81,7 @@ class LmdbStore:
         sync: bool = True,
         map_bytes: int = MAP_BYTES_START,
         map_bytes_max: int = MAP_BYTES_MAX,
+        reserve_bytes: int = 0,
     ) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.chmod(0o700)  # whatever the umask was when it was made
@@ -117,6 +124,9 @@ class LmdbStore:
                 self._examination.stop()
             self._raise_of_disk(error)
             raise
+        self._reserve = Reserve(self._usage, reserve_bytes)
+        self._blocks = RealFile(os.open(self._file, os.O_RDWR)) if reserve_bytes else None
+        self._refill()
         self._lock = threading.Lock()
         self._write_lock = threading.Lock()
         self._reader: Any = None
@@ -169,16 +179,24 @@ class LmdbStore:
                 except lmdb.DiskError as error:
                     raise NoSpace(f"{self._file}: no room on the disk ({error})") from error
                 except lmdb.Error as error:
+                    if self._is_short_write(error):
+                        raise NoSpace(f"{self._file}: no room on the disk ({error})") from error
                     self._suspect = True
                     self._raise_of_disk(error)
                     raise
             self._stale = True
+            self._refill()
             if sync and not self._synced:
                 self._env.sync(True)
 
     def bytes_used(self) -> int:
         """See `Store.bytes_used`."""
-        return self._file.stat().st_blocks * 512
+        info = self._file.stat()
+        return min(info.st_size, info.st_blocks * 512) if self._blocks else info.st_blocks * 512
+
+    def is_low(self) -> bool:
+        """See `InstantStore.is_low`."""
+        return self._reserve.is_low()
 
     def close(self) -> None:
         """See `Store.close`; syncs what an unsynced store still holds."""
@@ -190,10 +208,24 @@ class LmdbStore:
                 self._env.sync(True)
             self._reset_readers()
             self._env.close()
+            if self._blocks is not None:
+                self._blocks.close()
             if self._suspect or self._found:
                 (self._path / PROGRESS).unlink(missing_ok=True)
             elif examination is None or examination.complete:
                 self._in_use.unlink(missing_ok=True)
+
+    def _usage(self) -> tuple[int, int]:
+        usage = shutil.disk_usage(self._path)
+        return usage.total, usage.free
+
+    def _refill(self) -> None:
+        if self._blocks is not None:
+            self._reserve.refill(self._blocks, self._blocks.size())
+
+    def _is_short_write(self, error: lmdb.Error) -> bool:
+        """Tell whether the disk filled up within a write, which LMDB reports as EIO."""
+        return os.strerror(errno.EIO) in str(error) and self._usage()[1] < _WRITE_BYTES_MAX
 
     def _tell(self, said: str) -> None:
         """Hear, from another thread, what an examination found while the store is in use."""
@@ -330,6 +362,18 @@ class _Cursor:
         if self.txn is not None:
             self.txn.abort()
             self.txn = None
+
+
+def largest_map_bytes() -> int:
+    """Return an initial map size with which the map never grows, so that no `View` expires.
+
+    Where address space is limited, return the usual small size instead.
+    """
+    try:
+        with mmap.mmap(-1, 2 * MAP_BYTES_MAX, flags=mmap.MAP_PRIVATE, prot=0):
+            return MAP_BYTES_MAX
+    except (OSError, OverflowError):
+        return MAP_BYTES_START
 
 
 def _batch(

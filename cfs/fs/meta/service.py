@@ -37,6 +37,7 @@ from cfs.fs.meta.leases.holders import holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard import access_times, layouts, past, trash, xattrs
+from cfs.fs.meta.shard.full_disk import check_replication
 from cfs.fs.meta.shard.led import Belongs, LedShard, MustWaitError, not_led
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.readers import check_follower, check_reader
@@ -71,16 +72,21 @@ class MetaService:
         trash_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
         belongs: Belongs = lambda _session, _role, _name: True,
+        is_full: Callable[[Group], bool] = lambda _group: False,
+        admit: Callable[[Group], Awaitable[None]] | None = None,
     ) -> None:
         """`trash_clock` says when what lies in the trash is too old, `level` the cluster's.
 
-        `belongs` tells whose a session may be: `SessionNumbers.belongs`.
+        `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
+        a group's disks are full: `Room.is_full`. `admit` paces changes: `CatchUp.admit`.
         """
         self.transactions = Transactions(shard_count=shard_count, led=self.led)
         self._host = host
         self._clock = clock
         self._trash_clock = trash_clock or clock
-        self._mutations = Mutations(self.transactions)
+        self._is_full = is_full
+        self._admit = admit
+        self._mutations = Mutations(self.transactions, is_full)
         self._shard_count = shard_count
         self._level = level
         self._belongs = belongs
@@ -192,6 +198,8 @@ class MetaService:
     ) -> meta.MutateReply:
         if context.peer.role in (Role.READER, Role.SITE):
             check_reader(request.ops)
+        if self._admit is not None:
+            await self._admit(self.led(request.shard).group)
         return await self._mutations.run(self.led(request.shard), context.peer, request)
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
@@ -314,6 +322,7 @@ class MetaService:
     def _renew(self, context: Context, request: meta.Renew, _payload: Any) -> meta.RenewReply:
         not_here: list[int] = []
         unknown: list[int] = []
+        full: list[int] = []
         kept = False
         for shard in request.shards:
             led = self._led.get(shard)
@@ -327,8 +336,12 @@ class MetaService:
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
             if not led[0].renew(request.session, context.peer, drop):
                 unknown.append(shard)
+            if self._is_full(led[0].group):
+                full.append(shard)
             kept = kept or is_kept(led[0].group.state)
-        return meta.RenewReply(not_led=tuple(not_here), unknown=tuple(unknown), trash=kept)
+        return meta.RenewReply(
+            not_led=tuple(not_here), unknown=tuple(unknown), trash=kept, full=tuple(full)
+        )
 
     async def _holders(self, _context: Context, request: GetHolders, _payload: Any) -> Any:
         led = self.led(request.shard)
@@ -385,6 +398,7 @@ class MetaService:
             await led.group.read_barrier()
             return InternalReply(result=queries.answer(led.group.state, request.command))
         command = commands.decode_command(request.command)
+        check_replication(led.shard, command, full=self._is_full(led.group))
         match command:
             case commands.TxnPrepare():
                 await led.rooms.make(self.transactions.ask, (), command.steps)

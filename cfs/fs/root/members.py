@@ -179,8 +179,10 @@ class Members:
             if not group.machine.config_settled:
                 continue
             caught_up = caught_up_members(group)
+            # A preferred voter with a full disk would only hand the group back.
+            full = self._host.room.full_peers.intersection(wanted.voters[:1])
             step = next_step(
-                me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up
+                me=self._me, config=group.config, wanted=wanted, caught_up=caught_up, up=up - full
             )
             if step is None:
                 continue
@@ -224,5 +226,6 @@ def caught_up_members(group: Any) -> frozenset[int]:
     return frozenset(
         n
         for n in config.voters + config.learners
-        if (matched := machine.match(n)) and machine.last_index - matched <= LAG_MAX
+        if (matched := machine.match(n))
+        and matched >= max(machine.last_index - LAG_MAX, machine.first_index - 1)
     )

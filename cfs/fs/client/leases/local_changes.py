@@ -97,6 +97,7 @@ class LocalChanges:
             raise FsError(errno.EEXIST)
         kind = namespace.check_new(op)
         access.may_make(directory, op)
+        self._session.check_space(inode.shard)
         if not self._quotas.may_make(inode.shard, directory, op):
             return None
         is_directory = kind == stat.S_IFDIR
@@ -154,6 +155,7 @@ class LocalChanges:
             return None
         access.may_add(known(inode), op.caller)
         check_links(attr)
+        self._session.check_space(inode.shard)
         if attr.project != known(inode).project or not self._in_line(op.ino):
             return None
         now = self._clock.time_ns()
@@ -385,6 +387,8 @@ class LocalChanges:
         attr = known(inode)
         xattrs.check(attr, op)
         xattrs.check_there(op, there=op.name in names)
+        if isinstance(op, meta.SetXattr):
+            self._session.check_space(inode.shard)
         now = self._clock.time_ns()
         self._fences.close_ino(op.ino)  # what was asked before this does not know of it
         self._put(lane, replace(op, time_ns=now), (op.ino,))

@@ -15,6 +15,7 @@ trust of that moment has ended: a kernel below caches no longer than that.
 
 from __future__ import annotations
 
+import errno
 import math
 from typing import Any
 
@@ -23,7 +24,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
-from cfs.core.errors import CfsError, DeadlineExceeded, SessionExpired, SessionUnknown
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
@@ -92,6 +93,16 @@ class Session:
     def known(self, shard: int) -> ShardSession | None:
         """Give the session in a shard, if the shard is in use."""
         return self._shards.get(shard)
+
+    def is_full(self, shard: int) -> bool:
+        """Tell whether the shard's disks were full when it last answered."""
+        state = self._shards.get(shard)
+        return state is not None and state.full
+
+    def check_space(self, shard: int) -> None:
+        """Raise ENOSPC if the shard is full; call before acknowledging what it must store."""
+        if self.is_full(shard):
+            raise FsError(errno.ENOSPC, f"the metadata disks of shard {shard} are full")
 
     async def ensure(self, shard: int, deadline: float) -> ShardSession:
         """Return once leases in `shard` are trusted. Raises DeadlineExceeded."""
@@ -215,6 +226,7 @@ class Session:
                     assert isinstance(reply, meta.MutateReply)
                     state.limits = max(state.limits, reply.limits)
                     state.at = max(state.at, reply.at)
+                    state.full = reply.full
                     if any(r.error and r.error[0] == SessionExpired.code for r in reply.results):
                         await self._open(state, deadline, state.trust_until, expired=True)
                     return reply
@@ -372,6 +384,7 @@ class Session:
             if state.shard not in failed:
                 if sent + state.term_s >= state.trust_until:  # replies may overtake each other
                     state.trust_until, state.trash = sent + state.term_s, reply.trash
+                    state.full = state.shard in reply.full
                 continue
             if state.shard in reply.not_led:
                 self._router.forget(group_of(ShardId(state.shard)), node)

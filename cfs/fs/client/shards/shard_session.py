@@ -13,8 +13,8 @@ class ShardSession:
     """The session in one shard."""
 
     __slots__ = (
-        "at", "data", "drops", "limits", "names", "opened", "opening", "parting", "shard", "term_s",
-        "trash", "trust_until",
+        "at", "data", "drops", "full", "limits", "names", "opened", "opening", "parting", "shard",
+        "term_s", "trash", "trust_until",
     )  # fmt: skip
 
     def __init__(self, shard: int, data: Lane, names: Lane) -> None:
@@ -30,6 +30,8 @@ class ShardSession:
         """Version of what is limited by quotas, as last heard; see `quotas`."""
         self.trash = False
         """The shard keeps removed files, as of the reply that `trust_until` rests on."""
+        self.full = False
+        """The shard's disks are full, as last heard."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}

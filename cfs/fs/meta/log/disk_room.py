@@ -1,8 +1,17 @@
-"""Whether a metadata node's disk has room: said once, and while it has none, others lead."""
+"""Tracks whether the disks of this metadata node and of its peers are full.
+
+The log and the state each have a preallocated reserve (`cfs.fs.disk.reserve`). A node counts as
+full as soon as little but these is left, while it can still write. It then tells its peers and
+hands its groups to nodes that have space. A shard without a majority of such nodes refuses new
+files and data (`is_full`), which keeps the reserves for deletions and for operations that clients
+have already acknowledged to programs.
+
+A node whose reserve is spent as well is *blocked*: its writes wait for space.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import structlog
 import trio
@@ -16,21 +25,50 @@ from cfs.net.ports import Threads
 
 _LOG = structlog.get_logger()
 
+SILENT_MS = 3000
+"""A voter that has not answered for this long is no help, however much space it has."""
+
 
 class Room:
-    """The room on the disk of `node`, for its log and its state."""
+    """The free space of `node`. `is_low` tells whether its log or state is down to its reserve."""
 
-    def __init__(self, node: int, writer: LogWriter) -> None:
+    def __init__(
+        self, node: int, writer: LogWriter, is_low: Callable[[], bool] = lambda: False
+    ) -> None:
         self._node = node
         self._writer = writer
+        self._is_low = is_low
+        self._low = False
         self._said = False
         self._state = ""
         """Why the state could not be flushed; empty: it could."""
+        self.full_peers: set[int] = set()
+        """Nodes whose latest message said that they are full. Earlier releases never say so."""
+
+    @property
+    def blocked(self) -> str:
+        """The write that waits for space; empty if there is none."""
+        return self._writer.full or self._state
 
     @property
     def lacks(self) -> str:
-        """Say what waits for room; empty: nothing."""
-        return self._writer.full or self._state
+        """Why this node counts as full; empty if it does not."""
+        return self.blocked or ("only the reserve for deletions is left" if self._low else "")
+
+    def heard(self, peer: int, *, full: bool) -> None:
+        """Note what a peer says about its disk."""
+        if full:
+            self.full_peers.add(peer)
+        else:
+            self.full_peers.discard(peer)
+
+    def is_full(self, group: Group) -> bool:
+        """Tell whether a group that is led here can commit only by using some node's reserve."""
+        voters = group.config.voters
+        if not self.lacks and self.full_peers.isdisjoint(voters):
+            return False
+        with_space = len(self._peers_with_space(group)) + (not self.lacks)
+        return 2 * with_space <= len(voters)
 
     async def flush(self, state: State, threads: Threads) -> None:
         """Make what is applied durable. Raises NoSpace: all is as before, try again."""
@@ -49,7 +87,8 @@ class Room:
         state.end_flush()
 
     def look(self, groups: Iterable[Group]) -> None:
-        """Say when the disk is full, and when no more; while it is, hand over what is led here."""
+        """Check the disk and log a change. While it is full, hand over the groups led here."""
+        self._low = self._is_low()
         lacks = self.lacks
         if bool(lacks) != self._said:
             self._said = bool(lacks)
@@ -60,7 +99,20 @@ class Room:
         if not lacks:
             return
         for group in groups:
-            others = [v for v in group.config.voters if v != self._node]
-            if group.is_leader and others:
-                heir = max(others, key=lambda v: (group.machine.match(v), v))
+            if group.is_leader and (heirs := self._heirs(group)):
+                heir = max(heirs, key=lambda v: (group.machine.match(v), v))
                 group.hear(Transfer(peer=heir))
+
+    def _heirs(self, group: Group) -> list[int]:
+        """List the voters that would lead better. A transfer that fails holds up all writes."""
+        with_space = self._peers_with_space(group)
+        if self.blocked:
+            return with_space or [v for v in group.config.voters if v != self._node]
+        return [v for v in with_space if group.machine.match(v) >= group.machine.base.index]
+
+    def _peers_with_space(self, group: Group) -> list[int]:
+        return [
+            voter
+            for voter in group.config.voters
+            if voter not in self.full_peers and group.machine.has_heard(voter, within_ms=SILENT_MS)
+        ]

@@ -154,6 +154,7 @@ class LogWriter:
 
         Blocks. Raises LogFailed, LogFull.
         """
+        self._commit_late()
         with self._free_log():
             waiting = self._filling.records
             self._wal.write(waiting)

@@ -17,6 +17,8 @@ Decides what is durable and what of the log may go. `wal_format` owns the bytes.
   with every group's state, mark and journals, so older segments matter only for entries. Beyond
   `SEGMENTS_MAX` the oldest goes: live entries that idle groups still have in it are copied
   ahead into the same batch, and the file is removed once that batch is durable.
+* The last segment has a reserve of allocated blocks. While the disk is low on space no new segment
+  is opened, because it might not get one; `reserve_spent` says when the host should `renew`.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from cfs.core.errors import CfsError, Corrupt
 from cfs.core.raft.message import Entry
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.disk.port import Directory, File
+from cfs.fs.disk.reserve import Reserve
 from cfs.fs.meta.log.wal_check import log_damage
 from cfs.fs.meta.log.wal_format import (
     PADDED,
@@ -85,6 +88,7 @@ class Wal:
         *,
         segment_bytes: int = SEGMENT_BYTES,
         doubt_short_tails: bool = True,
+        reserve_bytes: int = 0,
     ) -> None:
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -96,6 +100,9 @@ class Wal:
         self._offset = 0
         self._padded_to = 0
         """From `_offset` up to here the segment has zeroes."""
+        self._opened_with = 0
+        """The size of the last segment after its first batch."""
+        self._low = False
         self._batch = 1
         self._failed = False
         self._segments_max = SEGMENTS_MAX
@@ -105,6 +112,7 @@ class Wal:
         self.replayed: dict[int, Replayed] = {}
         """What the log held when it was opened; the host takes it over."""
         try:
+            self._reserve = Reserve(directory.usage, reserve_bytes)
             self._replay()
         except OSError as error:
             raise LogFailed(
@@ -116,7 +124,8 @@ class Wal:
 
         Does not block, so that the thread that commits needs the interpreter but briefly.
         """
-        if self._file is None or self._offset == 0 or self._offset >= self._segment_bytes:
+        is_due = self._offset >= self._segment_bytes and not self._low
+        if self._file is None or self._offset == 0 or is_due:
             return Prepared(records, None)
         return Prepared(records, self._encode(records, self._offset))
 
@@ -159,16 +168,34 @@ class Wal:
 
         False: a segment before it has entries that `records` did not bring again, and stays.
         """
-        self._offset = max(self._offset, self._segment_bytes)
         self._segments_max = len(self._sizes) + 1
-        self.write(records)
-        self._segments_max = SEGMENTS_MAX
+        try:
+            self.commit(Prepared(records, None))
+        finally:
+            self._segments_max = SEGMENTS_MAX
         live = {span.sequence for group in self._live.values() for span in group.spans}
         for sequence in [s for s in self._sizes if s != self._sequence and s not in live]:
             self._directory.remove(_name(sequence))
             del self._sizes[sequence]
         self._directory.sync()
+        self._refill()
         return len(self._sizes) == 1
+
+    def is_low(self) -> bool:
+        """Check whether little but the reserve is left of the disk."""
+        self._low = self._reserve.is_low()
+        return self._low
+
+    @property
+    def reserve_spent(self) -> bool:
+        """Whether the reserve is nearly used up on a full disk, and `renew` would free space."""
+        reserve, written = self._reserve, self._offset - self._opened_with
+        return self._low and reserve.is_nearly_spent(self._offset) and written > reserve.size // 4
+
+    @property
+    def directory(self) -> Directory:
+        """The log's directory; files that are not named like segments are ignored there."""
+        return self._directory
 
     def bytes_used(self) -> int:
         """Give the bytes of all segments."""
@@ -205,6 +232,8 @@ class Wal:
                 raise
             self._file.truncate(self._offset)
             self._padded_to = 0
+            self._reserve.forget()
+            self._refill()
             raise LogFull(f"no room for {size} bytes of the log") from error
         try:
             self._file.sync()
@@ -217,15 +246,21 @@ class Wal:
         self._batch += 1
         for record in records:
             self._note(record, self._sequence)
+        self._refill()
+
+    def _refill(self) -> None:
+        assert self._file is not None
+        self._reserve.refill(self._file, self._offset)
 
     def _open_segment(self, records: Sequence[Record]) -> None:
         """Write the first batch of a segment, then remove segments it made superfluous."""
-        if self._file is None or self._offset >= self._segment_bytes:
+        if self._file is None or self._offset:
             self._roll()
         checkpoint, doomed = self._checkpoint()
         records = [*checkpoint, *records]
         parts = self._encode(records, SEGMENT_HEADER_BYTES)
         self._put([segment_header(self._sequence), *parts], records)
+        self._opened_with = self._offset
         if doomed:
             for sequence in doomed:
                 self._directory.remove(_name(sequence))
@@ -240,7 +275,10 @@ class Wal:
                 raise
             raise LogFull("no room for another segment of the log") from error
         if self._file is not None:
+            if self._reserve.size:
+                self._file.truncate(self._file.size())  # frees its reserve
             self._file.close()
+        self._reserve.forget()
         self._file = file
         self._sequence += 1
         self._directory.sync()
@@ -357,6 +395,7 @@ class Wal:
         if self._file.size() > whole_bytes:
             self._file.truncate(whole_bytes)
         self._file.sync()
+        self._refill()
 
 
 def _has_journals(records: Sequence[Record]) -> bool:

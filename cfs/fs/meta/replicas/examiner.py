@@ -12,7 +12,7 @@ from cfs.core.api.meta import Empty
 from cfs.core.api.scrub import DigestOf, DigestReply, RebuildReplica
 from cfs.core.errors import Corrupt, NotFound
 from cfs.fs.meta.replicas.host import Host
-from cfs.fs.meta.replicas.rebuild import Note, rebuild, renew_log
+from cfs.fs.meta.replicas.rebuild import Note, rebuild
 from cfs.fs.meta.state.snapshot import check_digest
 from cfs.net.handlers import Context, Handler
 
@@ -45,7 +45,7 @@ class Examiner:
             log_damage = await host.threads.run(host.log.damage)
             if log_damage and request.mend:
                 await host.flush()
-                mended = renew_log(host) and not await host.threads.run(host.log.damage)
+                mended = host.renew_log() and not await host.threads.run(host.log.damage)
         return DigestReply(
             digests=group.state.digests,
             applied=group.applied,

@@ -45,6 +45,9 @@ TICK_STALE_MS_MAX = 75
 """A lease judged at a Tick older than this is judged anew; `Settings.lease_margin_ms` covers it."""
 _EVENTS_MAX = 65536
 """Messages that wait for a paused group; more are dropped, as a network might."""
+_HELD_LOGS_MAX = 4
+"""While applying waits for a flush, a follower's log in memory grows to this multiple of
+`Settings.log_bytes_max`. Further Appends are dropped, and the leader sends them again."""
 
 
 class Group:
@@ -260,8 +263,15 @@ class Group:
 
     def hear(self, event: raft.Event) -> None:
         """Take an event in for the next turn."""
-        if len(self._inbox) < _EVENTS_MAX or not isinstance(event, raft.Received):
+        if not isinstance(event, raft.Received) or self._has_room_for(event.message):
             self._push(event)
+
+    def _has_room_for(self, message: raft.AnyMessage) -> bool:
+        if self.applier.held and type(message) is raft.Append:
+            bytes_max = _HELD_LOGS_MAX * self._host.settings.log_bytes_max
+            if self.machine.log_bytes > bytes_max:
+                return False
+        return len(self._inbox) < _EVENTS_MAX
 
     def run(self) -> None:
         """Step everything that came in; in the host's turn."""

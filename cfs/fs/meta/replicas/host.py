@@ -39,6 +39,7 @@ from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.replicas.applier import decode_outcome
+from cfs.fs.meta.replicas.catch_up import CatchUp
 from cfs.fs.meta.replicas.group import Group
 from cfs.fs.meta.replicas.lost_tails import DoubtReport
 from cfs.fs.meta.replicas.peers import Outbox, Sender
@@ -101,7 +102,8 @@ class Host:
         self._token = 0
         self._flush_now = trio.Event()
         self._failure: BaseException | None = None
-        self.room = Room(node, self.writer)
+        self.room = Room(node, self.writer, lambda: log.is_low() or state.store.is_low())
+        self.catch_up = CatchUp(self)
         self._transfers = Transfers(self)
         self._doubt_report = DoubtReport()
         self._open()
@@ -133,10 +135,11 @@ class Host:
             for group in self._groups.values():
                 group.fail_all("the node is stopping")
             self._transfers.close()
+            self.catch_up.close()
             self.writer.stop()
             if self._failure is not None:  # also when a task that met it has cancelled this one
                 raise self._failure
-            if not self.room.lacks:
+            if not self.room.blocked:
                 with trio.CancelScope(shield=True):
                     self.writer.write_rest()
                     await self.flush()
@@ -189,11 +192,31 @@ class Host:
         await self.threads.run(wipe, store, slot)
         self.state.reserved.discard(slot)
 
+    def renew_log(self) -> bool:
+        """Write all that the log must hold into a new segment, and remove the old ones.
+
+        For a log that is damaged on the disk, or whose space is needed: its contents are in memory.
+        Blocks the loop. False: not now, ask again. Raises LogFull, LogFailed.
+        """
+        records: list[Record] = []
+        for number, group in self._groups.items():
+            mark = group.state.flushed
+            if group.paused or mark.index < group.machine.base.index:
+                return False
+            records.append(Record(Kind.RESET, number, mark))
+            if entries := group.machine.entries_after(mark.index):
+                records.append(Record(Kind.ENTRIES, number, entries))
+        alone = self.writer.renew_now(records)
+        for number, group in self._groups.items():  # a lower mark would claim entries that are gone
+            self._marked[number] = group.state.flushed.index
+        return alone
+
     def on_raft_messages(self, context: Any, request: RaftMessages, payload: Any) -> Empty:
         """Take in a peer's messages. Raises Malformed."""
         del context, payload
         if self.nursery is None:
             return Empty()
+        self.room.heard(request.sender, full=request.disk_full)
         for data in request.outcomes:
             outcome = decode_outcome(data)
             if (group := self._groups.get(outcome.group)) is not None:
@@ -337,12 +360,18 @@ class Host:
                 await self._flush_now.wait()
             self._flush_now = trio.Event()
             try:
-                with suppress(NoSpace):  # tried again; `disk_room` says so
+                with suppress(NoSpace, LogFull):  # tried again; `disk_room` says so
                     await self.flush()
+                    if self.log.reserve_spent and not self.room.blocked:
+                        self.renew_log()
             except Exception as error:  # noqa: BLE001 - `run` raises it
                 self.fail(error)
                 return
             self.room.look(self._groups.values())
+            for group in list(self._groups.values()):
+                if group.machine.log_bytes > self.settings.log_bytes_max // 2:
+                    await self.catch_up.compact(group)
+            await self.catch_up.trim()
             pressed = self.log.segment_count > SEGMENTS_MAX
             for group in self._groups.values():
                 self._compact(group, pressed=pressed)
@@ -356,8 +385,6 @@ class Host:
         machine, flushed = group.machine, group.state.flushed
         if group.paused:
             return
-        if machine.log_bytes > self.settings.log_bytes_max // 2:
-            group.hear(raft.Compact(index=flushed.index))
         mark = flushed if pressed else machine.base
         if mark.index > self._marked[group.group]:
             self._marked[group.group] = mark.index

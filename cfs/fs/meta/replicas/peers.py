@@ -8,7 +8,7 @@ calls with an answer, one at a time.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from cfs.core.api.methods import RaftMessages, SnapshotChunk
@@ -81,9 +81,12 @@ class Outbox:
 
 
 class PoolSender:
-    """A `Sender` over a pool; `node` is the sender's own id."""
+    """A `Sender` over a pool; `node` is the sender's own id, `disk_full` the state of its disk."""
 
-    def __init__(self, *, node: int, pool: Link) -> None:
+    def __init__(
+        self, *, node: int, pool: Link, disk_full: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._disk_full = disk_full
         self._node = node
         self._pool = pool
         self.dropped = 0
@@ -95,7 +98,9 @@ class PoolSender:
             told: tuple[bytes, ...] = ()
             if outcomes and _size(batch) + _size(outcomes) <= FRAME_BYTES_MAX:
                 told, outcomes = tuple(outcomes), ()
-            request = RaftMessages(sender=self._node, messages=tuple(batch), outcomes=told)
+            request = RaftMessages(
+                sender=self._node, messages=tuple(batch), outcomes=told, disk_full=self._disk_full()
+            )
             try:
                 self._pool.post(node, "raft.messages", request)
             except CfsError:

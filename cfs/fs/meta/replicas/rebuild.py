@@ -107,24 +107,6 @@ async def _replace(host: Host, group: Group, note: Note) -> None:
     _LOG.warning("replica_begins_empty", group=number, term=hard.term)
 
 
-def renew_log(host: Host) -> bool:
-    """Write all that the log must hold into a new segment, and let the old ones go.
-
-    For a log that is damaged on the disk: what it should say is in memory. Blocks the loop. False:
-    not now, ask again.
-    """
-    records: list[Record] = []
-    for number, group in host.groups.items():
-        mark = group.state.flushed
-        if group.paused or mark.index < group.machine.base.index:
-            return False
-        entries = group.machine.entries_after(mark.index)
-        records.append(Record(Kind.RESET, number, mark))
-        if entries:
-            records.append(Record(Kind.ENTRIES, number, entries))
-    return host.writer.renew_now(records)
-
-
 def _empty(hard: HardState, journals: dict[int, JournalRecord]) -> Replayed:
     """Return what the log holds after `_records`."""
     return Replayed(state=hard, snapshot=EMPTY, doubtful=True, journals=journals)

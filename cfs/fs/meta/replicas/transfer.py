@@ -1,9 +1,11 @@
 """Snapshots between hosts: streaming one out, taking one in, installing it.
 
-Out: flush, open one instant of LMDB, send pieces one after another, tell the machine how it ended.
-At most one stream per group and peer, `OUTGOING_MAX` per node. In: pieces of one stream in order,
-one stream per group, the newest; any other piece is refused and the sender starts over. The last
-piece is answered once the group shows the snapshot, durably.
+Out: flush, open one instant of LMDB, send pieces one after another, then the entries committed
+meanwhile (`catch_up`), and tell the machine how it ended. At most one stream per group and peer,
+`OUTGOING_MAX` per node. In: pieces of one stream in order, one stream per group, the newest; any
+other piece is refused and the sender starts over. The last piece is answered once the group shows
+the snapshot, durably. The replaced state is wiped in the background: that takes longer than a
+sender waits.
 
 Installing pauses the group, so nothing is stepped between `accepts_snapshot` and
 `SnapshotRestored`. The order on disk is LMDB first, then the log's restart: a crash between them
@@ -12,15 +14,17 @@ leaves a state ahead of its log, which the host recognises when it opens.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from cfs.core.api.methods import SnapshotChunk
-from cfs.core.errors import CfsError, Malformed, Unavailable
+from cfs.core.errors import CfsError, Malformed, NoSpace, Unavailable
 from cfs.core.raft import message as raft
 from cfs.fs.meta.state.group_record import encode_group, meta_key
 from cfs.fs.meta.state.snapshot import Incoming, Outgoing, wipe
+from cfs.net.tasks import try_start
 
 if TYPE_CHECKING:
     from cfs.fs.meta.replicas.group import Group
@@ -50,20 +54,28 @@ class Transfers:
         self._limit: trio.CapacityLimiter | None = None
 
     async def send(self, group: Group, peer: int) -> None:
-        """Stream `group` to `peer` and tell its machine how that ended."""
+        """Bring `peer` up to the log that `group` has in memory; tell its machine the result."""
         key = (group.group, peer)
         if key in self._sending:
             return
         if self._limit is None:
             self._limit = trio.CapacityLimiter(OUTGOING_MAX)
         self._sending.add(key)
+        catch_up = self._host.catch_up
         ok = False
         try:
-            async with self._limit:
-                await self._stream(group, peer)
+            if needs_snapshot := not catch_up.covers(group, peer):
+                catch_up.release(group, peer)
+                try:
+                    async with self._limit:
+                        await self._stream(group, peer)
+                except CfsError:
+                    if not catch_up.covers(group, peer):  # else only the last answer is missing
+                        raise
+            await catch_up.send(group, peer, throttle=needs_snapshot)
             ok = True
         except CfsError:
-            pass  # the machine asks again
+            catch_up.release(group, peer)  # the machine asks again
         finally:
             self._sending.discard(key)
             if not group.removed and not self._host.stopped:
@@ -76,7 +88,7 @@ class Transfers:
         if chunk.sequence == 0:
             if stream is not None and not stream.busy:
                 self._forget(group.group, stream)
-                await self._release(stream.incoming.slot)
+                self._release_later(stream.incoming.slot)
             elif stream is not None:
                 raise Unavailable(f"group {group.group}: another snapshot is on its way")
             stream = await self._begin(group, chunk, key)
@@ -110,8 +122,12 @@ class Transfers:
 
     async def _stream(self, group: Group, peer: int) -> None:
         host = self._host
-        await host.flush()
-        out = await host.threads.run(Outgoing, host.state.store, group.group)
+        async with host.flush_lock:  # nothing is flushed, hence compacted, beyond the instant
+            await host.flush_locked()
+            if group.removed or not group.is_leader:
+                raise Unavailable(f"group {group.group}: no longer the leader")
+            out = await host.threads.run(Outgoing, host.state.store, group.group)
+            host.catch_up.retain(group, peer, out.meta.index)
         try:
             sequence = 0
             piece = await host.threads.run(out.next_piece)
@@ -180,12 +196,21 @@ class Transfers:
                 )
             finally:
                 group.resume(restored)
-        with trio.CancelScope(shield=True):
-            await self._release(old_slot)
+        self._release_later(old_slot)
 
     def _forget(self, group: int, stream: _Stream) -> None:
         if self._streams.get(group) is stream:
             del self._streams[group]
+
+    def _release_later(self, slot: int) -> None:
+        async def release() -> None:
+            try:
+                with suppress(NoSpace):  # the slot stays reserved, and the next start wipes it
+                    await self._release(slot)
+            except (CfsError, OSError) as error:
+                self._host.fail(error)
+
+        try_start(self._host.nursery, release)
 
     async def _release(self, slot: int) -> None:
         """Wipe a slot that nothing points to, then offer it again."""

@@ -8,6 +8,7 @@ xattrs        reads of extended attributes
 past          reads of what a snapshot shows
 access_times  when files were read, as clients tell it
 quota_room    fetching more of a quota before it is wanted
+full_disk     which operations are refused while the metadata disks are full
 packer        small files into deduplicated segments
 reaper        inodes without a name
 trash         what was removed lately

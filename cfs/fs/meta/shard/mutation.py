@@ -7,8 +7,9 @@ an operation took effect if, and only if, the state holds its answer.
 
 from __future__ import annotations
 
+import errno
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -25,6 +26,8 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
 from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
+from cfs.fs.meta.replicas.host import Group
+from cfs.fs.meta.shard.full_disk import needs_space
 from cfs.fs.meta.shard.led import LedShard
 from cfs.fs.meta.shard.readers import check_follower
 from cfs.fs.meta.shard.reaper import reclaims
@@ -38,7 +41,8 @@ ATTEMPTS_MAX = 64
 class Mutations:
     """Executes `meta.mutate` for the shards that this node leads."""
 
-    def __init__(self, transactions: Transactions) -> None:
+    def __init__(self, transactions: Transactions, is_full: Callable[[Group], bool]) -> None:
+        self._is_full = is_full
         self._transactions = transactions
 
     async def run(self, led: LedShard, peer: Any, request: meta.Mutate) -> meta.MutateReply:
@@ -66,17 +70,21 @@ class Mutations:
         ops = tuple(_thinned(led, session.session, op) for op in request.ops)
         request = msgspec.structs.replace(request, ops=ops)
         at = 0
+        full = self._is_full(led.group)
         while len(results) < len(ops):
             start = len(results)
             first_seq = request.first_seq + start
             remote = not request.chained and self._transactions.spans(led, ops[start])
-            if remote:
+            if full and (refused := await self._refuse_for_space(led, session, request, start)):
+                index = led.group.applied
+                results.append(refused)
+            elif remote:
                 index, result = await self._run_spanning(led, session, request, start)
                 results.append(result)
             else:
                 stop = start + 1
                 while stop < len(ops) and (
-                    request.chained or not self._transactions.spans(led, ops[stop])
+                    request.chained or not (full or self._transactions.spans(led, ops[stop]))
                 ):
                     stop += 1
                 index, answers = await self._run_local(
@@ -85,7 +93,24 @@ class Mutations:
                 results.extend(answers)
             at = max(at, index)
         at = at or led.group.applied
-        return meta.MutateReply(at=at, results=tuple(results), limits=led.rooms.version)
+        return meta.MutateReply(at=at, results=tuple(results), limits=led.rooms.version, full=full)
+
+    async def _refuse_for_space(
+        self, led: LedShard, session: Session, request: meta.Mutate, start: int
+    ) -> OpResult | None:
+        """Answer an operation with ENOSPC if it needs space; None if it is to be carried out."""
+        op, seq, state = request.ops[start], request.first_seq + start, led.group.state
+        if request.chained or not needs_space(state, op):
+            return None
+        names = dict.fromkeys(op_names(op), True)
+        await led.latches.take(names)  # an earlier copy of the request may be under way
+        try:
+            if read.answer(state, session.session, seq) is not None:
+                return None
+            error = FsError(errno.ENOSPC, f"the metadata disks of shard {led.shard} are full")
+            return await _refuse(led, session.session, seq, error)
+        finally:
+            led.latches.release(names)
 
     async def _run_spanning(
         self, led: LedShard, session: Session, request: meta.Mutate, start: int
@@ -119,11 +144,7 @@ class Mutations:
         except Locked as lock:
             return lock
         except FsError as error:
-            # a refusal is an answer too: the same number must not succeed later
-            refusal = OpResult(error=error.to_wire())
-            command = commands.Refuse(session=session, seq=seq, answer=refusal)
-            _, (stored,) = await led.propose(command)
-            return stored.answer if isinstance(stored, results.Refused) else refusal
+            return await _refuse(led, session, seq, error)
 
     async def _give_way(self, led: LedShard, lock: Locked, seq: int, attempt: int) -> None:
         """Wait before trying again: for the lock met, or so long that two rivals part."""
@@ -242,6 +263,13 @@ class Mutations:
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
                             led.orphaned(attr.ino, lingers=led.may_linger(attr))
+
+
+async def _refuse(led: LedShard, session: int, seq: int, error: FsError) -> OpResult:
+    """Record a refusal as an operation's answer, so that the same number cannot succeed later."""
+    refusal = OpResult(error=error.to_wire())
+    _, (stored,) = await led.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
+    return stored.answer if isinstance(stored, results.Refused) else refusal
 
 
 def _thinned(led: LedShard, session: int, op: Any) -> Any:

@@ -287,6 +287,7 @@ class World:
     def __init__(self) -> None:
         self.clock = Clock()
         self.shared = SharedGroup(1)
+        self.disks_full = False
         self.groups = {n: Group(n, self.shared) for n in (1, 2)}
         self.services = {
             n: MetaService(
@@ -294,6 +295,7 @@ class World:
                 clock=self.clock,
                 shard_count=lambda: 1,
                 level=lambda: self.map.level,
+                is_full=lambda _group: self.disks_full,
             )
             for n, g in self.groups.items()
         }

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple
 
 import trio
+import trio.testing
 
 from cfs.core.api.methods import RaftMessages, SnapshotChunk
 from cfs.core.errors import CfsError, Unavailable
@@ -27,6 +29,21 @@ FAST = Settings(
     heartbeat_ms=60, election_ms_min=250, election_ms_max=500, lease_margin_ms=60,
     log_bytes_max=64 << 10,
 )  # fmt: skip
+
+
+class InlineThreads:
+    """`Threads` for virtual time."""
+
+    async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+        await trio.lowlevel.checkpoint()
+        return function(*args)
+
+
+def run_virtually(main: Callable[[], Any], monkeypatch: Any) -> None:
+    """Run hosts, which must have `inline_log`, on virtual time and without syncing their state."""
+    monkeypatch.setitem(globals(), "TrioThreads", InlineThreads)
+    monkeypatch.setitem(globals(), "LmdbStore", functools.partial(LmdbStore, sync=False))
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 async def until(condition: Callable[[], bool], seconds: float = 8) -> None:
@@ -104,7 +121,10 @@ class Node:
         target = self.cluster.reach(self.node, node)
         if target is not None:
             request = RaftMessages(
-                sender=self.node, messages=tuple(messages), outcomes=tuple(outcomes)
+                sender=self.node,
+                messages=tuple(messages),
+                outcomes=tuple(outcomes),
+                disk_full=bool(self.host and self.host.room.lacks),
             )
             target.on_raft_messages(None, request, b"")
 
@@ -177,13 +197,16 @@ async def running(
     groups: tuple[int, ...] = (1,),
     settings: Settings = FAST,
     segment_bytes: int = SEGMENT_BYTES,
+    reserve_bytes: int = 0,
     **options: Any,
 ) -> AsyncIterator[tuple[Cluster, trio.Nursery]]:
     """Run three nodes that all hold `groups`."""
     cluster = Cluster(path, **options)
     async with trio.open_nursery() as nursery:
         for node in cluster.nodes.values():
-            host = await node.start(nursery, settings, segment_bytes=segment_bytes)
+            host = await node.start(
+                nursery, settings, segment_bytes=segment_bytes, reserve_bytes=reserve_bytes
+            )
             for group in groups:
                 host.create(group, tuple(cluster.nodes))
         yield cluster, nursery

@@ -1,0 +1,61 @@
+"""Disk blocks that are allocated ahead of a growing file, so that it can grow on a full disk.
+
+The blocks belong to the file itself. A separate file that is deleted in an emergency would not do:
+the program that filled the disk would take its space, too. Where the file system cannot allocate
+ahead, `is_low` still gives early warning of a disk that fills gradually.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from cfs.fs.disk.port import File
+
+_PARTS_OF_DISK = 16
+"""A reserve takes at most one such part of a small disk."""
+_STEPS = 8
+"""A reserve is refilled after one such part has been used, and is nearly spent with one left."""
+
+Usage = Callable[[], tuple[int, int]]
+"""Returns the total and free bytes of a file system."""
+
+
+class Reserve:
+    """The reserve of one file, of up to `bytes_max`; 0 disables it."""
+
+    def __init__(self, usage: Usage, bytes_max: int) -> None:
+        self._usage = usage
+        self.size = min(bytes_max, usage()[0] // _PARTS_OF_DISK) if bytes_max else 0
+        self._allocated_to = 0
+        self._low = False
+
+    def is_low(self) -> bool:
+        """Tell whether the disk has too little free space to replace the reserve.
+
+        It then stays low until a little more than that is free, so that the answer does not flap.
+        """
+        if self.size:
+            with suppress(OSError):  # the next write reports a disk that fails
+                needed = self.size + (self.size // _STEPS if self._low else 0)
+                self._low = self._usage()[1] < needed
+        return self._low
+
+    def is_nearly_spent(self, end: int) -> bool:
+        """Tell whether little is left for a file that ends at `end`."""
+        return self._allocated_to - end < self.size // _STEPS
+
+    def refill(self, file: File, end: int) -> None:
+        """Allocate the reserve beyond `end`, as far as the disk has space. Blocks."""
+        start = max(end, self._allocated_to)
+        missing = end + self.size - start
+        if missing <= self.size // _STEPS:
+            return
+        with suppress(OSError):  # tried again after the next write
+            if length := min(missing, self._usage()[1]):
+                file.allocate(start, length)
+                self._allocated_to = start + length
+
+    def forget(self) -> None:
+        """Note that nothing is allocated: the file was truncated, or replaced by another."""
+        self._allocated_to = 0

@@ -1,0 +1,283 @@
+"""Retains a leader's log for replicas that receive a snapshot, and sends it to them afterwards.
+
+A snapshot takes time in proportion to the shard's size, and the log in memory is short. So from the
+start of a snapshot the leader *retains* the log for that peer: entries that compaction evicts
+before the peer has them go to a `Backlog` on disk. After the snapshot they travel as ordinary
+Appends, which replicas of every release accept, until the peer is within the log in memory.
+
+Invariant: the backlog holds every entry between the lowest retained index and the log's base.
+
+Retention lasts for the leader's term, so a peer that falls behind again needs no second snapshot.
+It ends earlier when the peer is silent or the disk has no room; the machine then asks for another
+snapshot.
+
+A peer normally applies entries faster than clients produce them. If it does not, the leader slows
+clients down (`admit`), but only until the peer has caught up once after its snapshot: a replica
+that is always slow must not set the pace of the shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+import structlog
+import trio
+
+from cfs.core.errors import Corrupt, NoSpace, Unavailable
+from cfs.core.raft import message as raft
+from cfs.core.raft.settings import Settings
+from cfs.fs.meta.log.backlog import Backlog
+from cfs.fs.meta.log.disk_room import Room
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.replicas.group import Group
+from cfs.net.ports import Threads
+
+_LOG = structlog.get_logger()
+
+TIMEOUT_S = 30.0
+"""Nothing is retained for a peer that is silent, or accepts none of its backlog, for this long."""
+WRITE_SHARE = 0.75
+"""Clients may write this much for each byte of backlog that a peer accepts after its snapshot..."""
+WRITE_BYTES_PER_S_MIN = 64 << 10
+"""...and this much in any case..."""
+DELAY_S_MAX = 2.0
+"""...and no request waits longer than this..."""
+STALL_S = 10.0
+"""...nor does any wait for a peer that has accepted nothing for this long."""
+_POLL_S = 0.01
+
+
+class Node(Protocol):
+    """The part of a `Host` that is used here."""
+
+    log: Wal
+    room: Room
+    settings: Settings
+    threads: Threads
+
+    def step_now(self, group: Group, events: list[raft.Event]) -> None:
+        """Step a group at once."""
+        ...
+
+
+class _Retention:
+    """The log that one group retains in one term."""
+
+    def __init__(self, term: int) -> None:
+        self.term = term
+        self.after: dict[int, int] = {}
+        """For each peer, the index after which it needs the log."""
+
+
+class _Feed:
+    """The progress of one peer through a backlog."""
+
+    def __init__(self, backlog: Backlog, position: int, *, resend_s: float) -> None:
+        self.sent = position
+        self._backlog = backlog
+        self._confirmed = position
+        self._first_resend_s = self._resend_s = resend_s
+        self._began_at = self._progress_at = trio.current_time()
+        self._began_offset = backlog.offset_after(position)
+        self._began_end = backlog.end
+
+    @property
+    def stalled_s(self) -> float:
+        """The time since the peer last accepted entries."""
+        return trio.current_time() - self._progress_at
+
+    @property
+    def in_flight_bytes(self) -> int:
+        """The bytes that were sent and are not confirmed."""
+        return self._backlog.offset_after(self.sent) - self._backlog.offset_after(self._confirmed)
+
+    @property
+    def is_outpaced(self) -> bool:
+        """Whether clients have written more than their share since the feed began."""
+        accepted = self._backlog.offset_after(self._confirmed) - self._began_offset
+        elapsed_s = trio.current_time() - self._began_at
+        allowed = WRITE_SHARE * accepted + WRITE_BYTES_PER_S_MIN * elapsed_s
+        return self._backlog.end - self._began_end > allowed and self.stalled_s < STALL_S
+
+    def note(self, position: int) -> None:
+        """Note how far the peer has confirmed; after a pause, go back to send the rest again."""
+        if position > self._confirmed:
+            self._confirmed, self.sent = position, max(self.sent, position)
+            self._progress_at, self._resend_s = trio.current_time(), self._first_resend_s
+        elif self.stalled_s >= self._resend_s:
+            self.sent = position
+            self._resend_s = 2 * self.stalled_s
+
+
+class CatchUp:
+    """The retained logs of all groups that a host leads."""
+
+    def __init__(self, host: Node) -> None:
+        self._host = host
+        self._retentions: dict[Group, _Retention] = {}
+        self._backlogs: dict[Group, Backlog] = {}
+        self._feeds: dict[tuple[Group, int], _Feed] = {}
+        """The feeds for which clients may be slowed down, by group and peer."""
+        self._lock = trio.Lock()
+        """Held while a backlog is used, and from evicting entries until they are in it."""
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The disk space that backlogs take."""
+        return sum(backlog.size for backlog in self._backlogs.values())
+
+    def retain(self, group: Group, peer: int, index: int) -> None:
+        """Keep the entries after `index`, which are still in memory, for `peer`."""
+        assert index >= group.machine.base.index
+        retention = self._retentions.get(group)
+        if retention is None or retention.term != group.term:
+            retention = self._retentions[group] = _Retention(group.term)
+        retention.after[peer] = index
+
+    def release(self, group: Group, peer: int) -> None:
+        """Stop retaining entries for `peer`."""
+        self._retained(group).pop(peer, None)
+
+    def covers(self, group: Group, peer: int) -> bool:
+        """Tell whether `peer` has confirmed a log that the retained entries continue."""
+        after = self._retained(group).get(peer)
+        return after is not None and 0 < after <= group.machine.match(peer)
+
+    async def compact(self, group: Group) -> None:
+        """Evict flushed entries from memory; those that a peer needs go to the backlog."""
+        async with self._lock:
+            if group.paused or group.removed:
+                return
+            machine, base = group.machine, group.machine.base
+            entries = machine.entries_after(base.index)
+            self._host.step_now(group, [raft.Compact(index=group.state.flushed.index)])
+            evicted = entries[: machine.base.index - base.index]
+            needed = min(self._retained(group).values(), default=machine.last_index)
+            try:
+                if needed >= base.index:
+                    await self._close(group)
+                if evicted and needed < evicted[-1].index:
+                    await self._append(group, base.term, evicted)
+            except (OSError, NoSpace) as error:
+                await self._abandon(group, error)
+
+    async def trim(self) -> None:
+        """Free the entries that no peer needs any more."""
+        for group in list(self._retentions):
+            if not self._retained(group):
+                del self._retentions[group]
+        if not self._backlogs:
+            return
+        async with self._lock:
+            for group, backlog in list(self._backlogs.items()):
+                base = group.machine.base.index
+                needed = min(self._retained(group).values(), default=base)
+                try:
+                    if needed >= base:
+                        await self._close(group)
+                    else:
+                        self._check_room()
+                        await self._host.threads.run(backlog.discard, needed)
+                except (OSError, NoSpace) as error:
+                    await self._abandon(group, error)
+
+    async def send(self, group: Group, peer: int, *, throttle: bool) -> None:
+        """Send the backlog until `peer` is within the log in memory. Raises Unavailable.
+
+        With `throttle`, clients are slowed down while the peer does not gain on them.
+        """
+        if self._position(group, peer) >= group.machine.base.index:
+            return
+        async with self._lock:  # the latest evicted entries are in the backlog
+            position, backlog = self._position(group, peer), self._backlogs.get(group)
+        if backlog is None or position >= group.machine.base.index:
+            return
+        settings = self._host.settings
+        feed = _Feed(backlog, position, resend_s=settings.election_ms_max / 1000)
+        if throttle:
+            self._feeds[group, peer] = feed
+        try:
+            while (position := self._position(group, peer)) < group.machine.base.index:
+                feed.note(position)
+                if feed.stalled_s >= TIMEOUT_S:
+                    raise Unavailable(f"group {group.group}: node {peer} accepts no entries")
+                room = settings.log_bytes_max - feed.in_flight_bytes
+                if feed.sent < group.machine.base.index and room >= settings.log_bytes_max // 2:
+                    feed.sent = await self._send_batches(group, peer, feed.sent, room)
+                else:
+                    await trio.sleep(_POLL_S)
+        finally:
+            self._feeds.pop((group, peer), None)
+
+    async def admit(self, group: Group) -> None:
+        """Delay a client's request, by `DELAY_S_MAX` at most, while a peer loses ground."""
+        if self._feeds:
+            with trio.move_on_after(DELAY_S_MAX):
+                while self._is_throttled(group):  # noqa: ASYNC110 - it depends on the time
+                    await trio.sleep(_POLL_S)
+
+    def _is_throttled(self, group: Group) -> bool:
+        return any(feed.is_outpaced for (fed, _), feed in self._feeds.items() if fed is group)
+
+    def close(self) -> None:
+        """Free all backlogs when the host has stopped."""
+        while self._backlogs:
+            self._backlogs.popitem()[1].close()
+
+    def _retained(self, group: Group) -> dict[int, int]:
+        """Return the current retention of each peer, without those whose retention has ended."""
+        retention, machine = self._retentions.get(group), group.machine
+        if retention is None or group.removed or retention.term != group.term:
+            return {}
+        retention.after = {
+            peer: max(index, machine.match(peer))
+            for peer, index in retention.after.items()
+            if machine.has_heard(peer, within_ms=int(TIMEOUT_S * 1000))
+        }
+        return retention.after
+
+    def _position(self, group: Group, peer: int) -> int:
+        position = self._retained(group).get(peer)
+        if position is None:
+            raise Unavailable(f"group {group.group}: the log is no longer retained for node {peer}")
+        return position
+
+    async def _send_batches(self, group: Group, peer: int, after: int, size: int) -> int:
+        """Send about `size` bytes of the entries that follow `after`; return the last index."""
+        async with self._lock:
+            if (position := self._position(group, peer)) > after:
+                return position
+            try:
+                batches = await self._host.threads.run(self._backlogs[group].read, after, size)
+            except (OSError, Corrupt) as error:
+                await self._abandon(group, error)
+                raise Unavailable(f"group {group.group}: its backlog cannot be read") from error
+        for term, entries in batches:
+            group.hear(raft.Backfill(peer=peer, previous_term=term, entries=entries))
+        return batches[-1][1][-1].index
+
+    async def _append(self, group: Group, term: int, entries: Sequence[raft.Entry]) -> None:
+        host = self._host
+        self._check_room()
+        if group not in self._backlogs:
+            self._backlogs[group] = await host.threads.run(Backlog, host.log.directory)
+        await host.threads.run(self._backlogs[group].append, term, entries)
+
+    def _check_room(self) -> None:
+        """Raise NoSpace once backlogs take half of the space that would be free without them."""
+        if self._host.room.lacks or self.backlog_bytes > self._host.log.directory.usage()[1]:
+            raise NoSpace("the disk of the write-ahead log has too little free space")
+
+    async def _abandon(self, group: Group, error: Exception) -> None:
+        _LOG.warning(
+            "backlog_dropped", group=group.group, error=str(error),
+            advice="lagging replicas need another snapshot: check this node's disk",
+        )  # fmt: skip
+        self._retentions.pop(group, None)
+        await self._close(group)
+
+    async def _close(self, group: Group) -> None:
+        if (backlog := self._backlogs.get(group)) is not None:
+            await self._host.threads.run(backlog.close)  # freeing a large file takes time
+            del self._backlogs[group]

@@ -1,0 +1,38 @@
+"""Which operations a shard refuses while the disks of its replicas are full (`disk_room`).
+
+It refuses operations that add names, inodes or attributes, if their caller still waits for the
+result. It never refuses one that a client has acknowledged to a program: queued operations and the
+commits of written data use the reserve. Clients stop acknowledging more as soon as a reply tells
+them that the shard is full; those of earlier releases, when they run out of inode numbers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cfs.core.api import meta
+from cfs.core.errors import FsError, NoSpace
+from cfs.core.kv import Reader
+from cfs.core.meta import commands, read
+
+
+def needs_space(state: Reader, op: Any) -> bool:
+    """Tell whether an operation that is not queued adds records."""
+    match op:
+        case meta.Create() | meta.Link():
+            try:
+                return not op.time_ns and read.lookup(state, op.parent, op.name) is None
+            except FsError:
+                return False  # it fails with an error of its own
+        case meta.SetXattr():
+            return not op.time_ns
+        case meta.MakeOrphan() | meta.CopyRange() | meta.ReserveInos():
+            return True
+        case _:
+            return False
+
+
+def check_replication(shard: int, command: commands.Command, *, full: bool) -> None:
+    """Raise NoSpace if a full shard is sent records of the primary site, which will retry."""
+    if full and isinstance(command, commands.Stage) and command.records:
+        raise NoSpace(f"the metadata disks of shard {shard} are full: free space there")
