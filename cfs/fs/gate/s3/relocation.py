@@ -69,6 +69,9 @@ class Relocation:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
             bucket = replace(bucket, visitor=Visitor(attr.uid, attr.gid, caller))
         route = await self._tree.route(bucket, key, make=True)
+        held = (await self._files.getattr(area.place.parent)).protection
+        if held is not None and held.anchored:  # the key may have locked versions
+            await self._files.retention.anchor(route.guard.ino, area.place.parent)
         spot = await self._tree.new_spot(bucket, route)
         await self._files.rename(*source, spot.parent, spot.name, RENAME_NOREPLACE)
         await self._areas.clear(area, [keys.KEYS, *keys.names_aside(rest)[:-1]])

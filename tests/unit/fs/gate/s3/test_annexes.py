@@ -137,6 +137,16 @@ def test_a_key_becomes_a_file_when_nothing_is_in_its_way(s3, served, bucket, key
     assert (keys_of(s3, bucket), mount.stat().size) == ([keys[1]], 1)
 
 
+def test_a_key_that_becomes_a_file_stays_anchored(s3, served, bucket) -> None:
+    mount = Mount(served, bucket)
+    for key in ("out", "out/part"):
+        s3.put_object(Bucket=bucket, Key=key)
+    served.do(served.files.retention.anchor, mount.stat().ino, mount.stat().ino)
+    s3.delete_object(Bucket=bucket, Key="out")
+    with pytest.raises(FsError, match="cannot be renamed"):
+        mount.rename("out", "away")
+
+
 def test_a_listing_reads_only_the_directories_of_its_prefix(s3, served, bucket, monkeypatch):
     keep(s3, bucket)
     for key in ("a/one", "a/one", *(f"t/p={n}/" for n in range(5)), "t/f", "t/f"):
