@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import trio
-import trio.testing
-from msgspec.structs import replace
 
 from cfs.fs.client.files import Files
 from cfs.fs.gate.s3.notes import Notes, read_notes
@@ -12,15 +10,15 @@ from cfs.fs.gate.s3.settings import write_setting
 from cfs.fs.gate.s3.tree import ITSELF, Bucket, Tree
 from cfs.fs.gate.s3.versions import ENABLED, Versions
 from cfs.fs.gate.s3.writing import Writer
+from cfs.fs.site.merge_plan import Options
 from cfs.net.system import SystemEntropy, TrioThreads
-from tests.unit.fs.client.test_merging import apart, merged
-from tests.unit.fs.client.world import open_world
+from tests.unit.fs.site.diverged import Sites, with_sites
 
 KEYS = (b"d/f", b"d//x", b"new/")
 
 
 class Site:
-    """The storage half of a gateway, and the bucket `b`."""
+    """The storage half of a gateway, and one bucket."""
 
     def __init__(self, files: Files, ino: int) -> None:
         self.files, self.bucket, self.tree = files, Bucket("b", ino, ITSELF), Tree(files)
@@ -40,28 +38,24 @@ class Site:
 
 
 def test_versions_unusual_keys_and_etags_come_over() -> None:
-    async def main() -> None:
-        async with open_world() as left, open_world() as right:
-            for world in (left, right):
-                world.map = replace(world.map, level=4)
-            files = await left.client("first")
-            ino = (await files.make_directories("/b")).ino
-            first = Site(files, ino)
-            await write_setting(files, first.bucket, "versioning", ENABLED)
-            for key in KEYS[:2]:
-                await first.put(key, "common")
-            await files.close()
-            await apart(left, right)
-            there, here = Site(await left.client("a"), ino), Site(await right.client("b"), ino)
-            await trio.sleep(1)
-            for key in KEYS:
-                await there.put(key, "second")
-                await there.put(key, "third")
-            await here.put(b"d/./y", "here")
-            assert await merged(await left.client("from"), await right.client("to")) == []
-            for key in KEYS:
-                assert await here.etags(key) == await there.etags(key)
-            assert await here.etags(b"d//x") == ["third", "second", "common"]
-            assert await here.etags(b"d/./y") == ["here"]
+    async def story(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        await write_setting(sites.first, first.bucket, "versioning", ENABLED)
+        for key in KEYS[:2]:
+            await first.put(key, "common")
+        await sites.diverge()
+        there, here = Site(sites.a, ino), Site(sites.b, ino)
+        await trio.sleep(1)
+        for key in KEYS:
+            await there.put(key, "second")
+            await there.put(key, "third")
+        other = Site(sites.b, (await sites.b.make_directories("/other")).ino)
+        await other.put(b"d/./y", "here")
+        assert await sites.merge(Options(merge=True)) == {}
+        for key in KEYS:
+            assert await here.etags(key) == await there.etags(key)
+        assert await here.etags(b"d//x") == ["third", "second", "common"]
+        assert await other.etags(b"d/./y") == ["here"]
 
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    with_sites(story, level=4)
