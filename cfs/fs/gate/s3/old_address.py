@@ -24,7 +24,7 @@ _COVERED = frozenset({
     "retention", "select", "select-type", "tagging", "torrent", "uploadId", "uploads", "versionId",
     "versioning", "versions", "website", "response-cache-control", "response-content-disposition",
     "response-content-encoding", "response-content-language", "response-content-type",
-    "response-expires",
+    "response-expires", "ownershipControls",
 })  # fmt: skip
 
 

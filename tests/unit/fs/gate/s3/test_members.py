@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cfs.fs.gate.s3 import manual, members, shapes
-from tests.unit.fs.gate.s3.served import Served
+from tests.unit.fs.gate.s3.served import Served, ask
 from tests.unit.fs.gate.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gate.s3.test_operations import MODEL, request_for
 from tests.unit.fs.gate.s3.test_requests import signed
@@ -153,6 +153,17 @@ def test_no_body_is_asked_for_before_the_caller_is_admitted(served: Served, buck
         with socket.create_connection(("127.0.0.1", served.port), timeout=30) as connection:
             connection.sendall(f"{head}content-length: 2000\r\n\r\n".encode())
             assert connection.recv(12) == b"HTTP/1.1 403", name
+
+
+def test_an_old_presigned_url_is_not_for_another_operation(served: Served, bucket: str) -> None:
+    s3 = served.client(signature_version="s3")
+    url = s3.generate_presigned_url("delete_bucket", {"Bucket": bucket})
+    for word in (word for method, _, word in served.gateway._table if method == "DELETE" and word):
+        assert ask(f"{url}&{word}", "DELETE")[0] in {403, 501}, word
+
+
+def test_a_tag_in_a_header_is_not_dropped(s3, bucket) -> None:
+    assert code_of(s3.put_object, Bucket=bucket, Key="a", Tagging="a=1&a=2") == "InvalidTag"
 
 
 def test_if_match_compares_strongly(s3, bucket) -> None:

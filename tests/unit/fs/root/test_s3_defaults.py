@@ -1,0 +1,42 @@
+"""Whether new buckets are private: in new clusters, in older ones, and beside an older leader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+
+from cfs.core.api.s3 import Access, Bucket
+from cfs.core.kv import MemoryStore
+from cfs.core.root import commands, records
+from cfs.fs.root.commands.s3 import SECRET, read_access, write_access
+from cfs.fs.root.keys.vault import Vault
+from tests.unit.fs.root.fakes import SeededEntropy
+from tests.unit.fs.root.test_join import first_node
+
+
+def test_a_new_cluster_is_private_until_it_is_told_otherwise(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with first_node(tmp_path) as (_, admin, _):
+            await admin.admin("s3_bucket_set", name="talks", public=True)
+            assert await admin.admin("s3_defaults_show") == {"private": True}
+            await admin.admin("s3_defaults_set", private=False)
+            assert await admin.admin("s3_defaults_show") == {"private": False}
+            assert len((await admin.admin("s3_bucket_list"))["buckets"]) == 1
+
+    trio.run(main)
+
+
+def test_the_setting_outlasts_an_older_leader_that_rewrites_the_table() -> None:
+    state, vault = MemoryStore(), Vault(bytes(32), SeededEntropy())
+
+    async def propose(command: commands.PutSecret) -> None:
+        records.put_secret(state, command.name, command.blob)
+
+    replica: Any = SimpleNamespace(state=state, propose=propose)
+    assert read_access(vault, state) == Access(private=False)
+    trio.run(write_access, vault, replica, Access(buckets=(Bucket(name="a"),), private=True))
+    records.put_secret(state, SECRET, vault.wrap_named(SECRET, b"\x93\x01\x90\x90"))
+    assert read_access(vault, state) == Access(private=True)
