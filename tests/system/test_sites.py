@@ -333,6 +333,8 @@ def test_what_a_sudden_end_costs_is_never_more_than_was_said(sites):
     for load in loads:  # nothing that was acknowledged is missing
         load.judge(a.mount, time.time())
     assert (a.mount / "first").read_text() == "by b"
+    for load in loads:  # every later failback would copy them into its snapshot
+        shutil.rmtree(a.mount / load.directory.name)
 
 
 def test_both_wrote_while_they_were_cut_off(sites):
