@@ -18,7 +18,7 @@ from typing import Protocol
 
 import pyfuse3
 
-from cfs.cli import processes
+from cfs.fs.node import processes
 
 COMMAND_S = 90
 CFS = [sys.executable, "-m", "cfs.cli.main"]

@@ -32,7 +32,7 @@ from botocore.config import Config
 
 from bench.figures import paired_ratio
 from bench.mounts import CFS, Cfs, run, until
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 
 MIB = 1 << 20
 LARGE_MIB = 256

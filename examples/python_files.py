@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from cfs.cli.client_node import open_files
+from cfs.fs.node.client_node import open_files
 
 
 async def main(directory: Path) -> None:

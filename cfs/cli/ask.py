@@ -39,7 +39,7 @@ def ask_root(directory: Path, method: str, request: Any, *, timeout_s: float = A
         ) from None
     # half a second of reading modules: a completion and a page of help do without
     from cfs.cli import unanswered  # noqa: PLC0415
-    from cfs.cli.process import Process  # noqa: PLC0415
+    from cfs.fs.node.process import Process  # noqa: PLC0415
     from cfs.net.tasks import open_tasks  # noqa: PLC0415
 
     async def run() -> Any:

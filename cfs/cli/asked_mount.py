@@ -1,4 +1,4 @@
-"""Gives a mount an order (`cfs.fs.gate.orders`), whichever binding serves it."""
+"""Gives a mount an order (`cfs.fs.gateway.fuse.orders`), whichever binding serves it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from cfs.core.errors import Refused
-from cfs.fs.gate.orders import ATTRIBUTE, Order
+from cfs.fs.gateway.fuse.orders import ATTRIBUTE, Order
 
 
 class AskedMount:
@@ -30,7 +30,7 @@ class AskedMount:
 
     def sync(self) -> None:
         """Make everything durable that was done through the mount. Raises Refused, OSError."""
-        from cfs.fs.gate.kernel.controls import SYNC  # noqa: PLC0415 - it comes with a whole client
+        from cfs.fs.gateway.fuse.kernel.controls import SYNC  # noqa: PLC0415 - it comes with a whole client
 
         self.flush()
         try:
@@ -42,7 +42,7 @@ class AskedMount:
 
     def ask(self, order: Order) -> dict[str, Any]:
         """Give an order; give the answer. Raises Refused."""
-        from cfs.fs.gate.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - as above
+        from cfs.fs.gateway.fuse.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - as above
 
         body = msgspec.msgpack.encode(order)
         buffer = bytearray(pack(body))

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import trio
 
-from cfs.cli import logs
-from cfs.cli.configuration import LogSection
-from cfs.cli.process import Process
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Retryable
+from cfs.fs.node import logs
+from cfs.fs.node.configuration import LogSection
+from cfs.fs.node.process import Process
 
 STEPS = (
     (admin.AuthorityRotate(), "trusted", "a second authority is trusted"),

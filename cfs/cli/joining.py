@@ -14,7 +14,13 @@ from pathlib import Path
 import trio
 import typer
 
-from cfs.cli.configuration import (
+from cfs.cli.output.report import report
+from cfs.cli.output.screen import typed
+from cfs.core.api.cluster import Role
+from cfs.core.errors import CfsError, Refused
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.join import join
+from cfs.fs.node.configuration import (
     FILE_NAME,
     Configuration,
     ConfigurationError,
@@ -23,14 +29,8 @@ from cfs.cli.configuration import (
     StorageSection,
     write_configuration,
 )
-from cfs.cli.quantity import host_of, name_of, port_of
-from cfs.cli.report import report
-from cfs.cli.saved_text import read_secret, without_typography
-from cfs.cli.screen import typed
-from cfs.core.api.cluster import Role
-from cfs.core.errors import CfsError, Refused
-from cfs.fs.root.member.directory import Membership, NodeDirectory
-from cfs.fs.root.member.join import join
+from cfs.fs.node.quantity import host_of, name_of, port_of
+from cfs.fs.node.saved_text import read_secret, without_typography
 from cfs.net.token import Token
 
 PORTS = {Role.META: 7001, Role.STORAGE: 7101}

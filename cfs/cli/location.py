@@ -33,12 +33,12 @@ from typing import Annotated, Any
 
 import typer
 
-from cfs.cli.configuration import FILE_NAME, ConfigurationError
-from cfs.cli.daemons import daemons
-from cfs.cli.screen import typed
+from cfs.cli.output.screen import typed
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError
-from cfs.fs.root.member.directory import Membership, NodeDirectory
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.node.configuration import FILE_NAME, ConfigurationError
+from cfs.fs.node.daemons import daemons
 
 VARIABLE = "CFS_DIR"
 EXCLUDE_VARIABLE = "CFS_EXCLUDE_CLUSTERS"

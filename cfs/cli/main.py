@@ -21,8 +21,8 @@ import typer
 
 from cfs.cli import completion
 from cfs.cli.examples import add_examples
-from cfs.cli.report import for_programs, report_failure
-from cfs.cli.screen import guard
+from cfs.cli.output.report import for_programs, report_failure
+from cfs.cli.output.screen import guard
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
 
 EXIT_UNANSWERED = 4
@@ -58,14 +58,14 @@ def tree(word: str = "") -> typer.Typer:
     one = word in COMMANDS or word in GROUPS
     for name in GROUPS:
         if name == word or not one:
-            app.add_typer(importlib.import_module(f"cfs.cli.{name}").app, name=name)
+            app.add_typer(importlib.import_module(f"cfs.cli.commands.{name}").app, name=name)
     if word == "node" or not one:
-        importlib.import_module("cfs.cli.lost")  # adds itself to `node`
+        importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`
     if word == "site" or not one:
-        importlib.import_module("cfs.cli.site_replication")  # adds itself to `site`
+        importlib.import_module("cfs.cli.commands.site_replication")  # adds itself to `site`
     for name, module in COMMANDS.items():
         if name == word or not one:
-            found = importlib.import_module(f"cfs.cli.{module}")
+            found = importlib.import_module(f"cfs.cli.commands.{module}")
             app.command(name)(getattr(found, name.replace("-", "_")))
     add_examples(app)
     return app
@@ -73,7 +73,7 @@ def tree(word: str = "") -> typer.Typer:
 
 def _say_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
     if wanted:
-        from cfs.cli.version import VERSION  # noqa: PLC0415 - few ask
+        from cfs.fs.node.version import VERSION  # noqa: PLC0415 - few ask
 
         typer.echo(f"cfs {VERSION}")
         raise typer.Exit

@@ -16,7 +16,7 @@ import typer.main
 from cfs.cli import completion, formats, reference
 from cfs.cli.examples import examples_of
 from cfs.cli.main import tree
-from cfs.fs.gate.s3 import manual as s3_manual
+from cfs.fs.gateway.s3 import manual as s3_manual
 from cfs.fs.metrics import alerts
 from cfs.fs.metrics.manual import page as metrics_page
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.quantity import address_of
+from cfs.fs.node.quantity import address_of
 
 
 def _checked(text: str) -> str:

@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from cfs.cli.quantity import ConfigurationError, seconds_of
-from cfs.fs.gate.attachment import KERNEL_FLAGS
+from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
+from cfs.fs.node.quantity import ConfigurationError, seconds_of
 
 VARIABLE = "CFS_MOUNT_OPTIONS"
 """Holds `Startup` in the spelling of fstab."""
@@ -53,7 +53,7 @@ class Startup(msgspec.Struct, frozen=True, kw_only=True):
     wait_s: int = WAIT_S
     """How long to wait for a cluster that does not answer yet."""
     seal: bool = False
-    """Make the directory below the mount immutable: see `cfs.fs.gate.seal`."""
+    """Make the directory below the mount immutable: see `cfs.fs.gateway.fuse.seal`."""
     noexec: bool = False
     nosymfollow: bool = False
 

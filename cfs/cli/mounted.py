@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cfs.core.errors import Refused
-from cfs.fs.gate.mount_table import KIND, mounts, resolved
+from cfs.fs.gateway.fuse.mount_table import KIND, mounts, resolved
 
 SNAPSHOTS = ".snapshots"
 

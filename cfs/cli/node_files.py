@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cfs.core.errors import Refused
-from cfs.fs.gate.mount_table import LINKS_MAX
+from cfs.fs.gateway.fuse.mount_table import LINKS_MAX
 
 _PIN = os.O_PATH | os.O_NOFOLLOW
 _AT_EMPTY_PATH = 0x1000

@@ -11,10 +11,10 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.configuration import ConfigurationError, S3Section
-from cfs.cli.saved_text import read_secret
-from cfs.fs.objects.directory import Directory
-from cfs.fs.objects.port import Objects
+from cfs.fs.backup.directory import Directory
+from cfs.fs.backup.port import Objects
+from cfs.fs.node.configuration import ConfigurationError, S3Section
+from cfs.fs.node.saved_text import read_secret
 
 _FOREIGN = re.compile(r"[A-Za-z][\w.+-]*:")
 """What begins an address, or a place on another machine."""
@@ -44,7 +44,7 @@ def open_place(
                 "service is given by --s3-endpoint"
             )
         return Directory(Path(place))
-    from cfs.fs.objects.s3 import Account, Bucket  # noqa: PLC0415 - 5 MB that few commands need
+    from cfs.fs.backup.s3 import Account, Bucket  # noqa: PLC0415 - 5 MB that few commands need
 
     known = section or S3Section()
     bucket, _, prefix = place.removeprefix("s3://").partition("/")

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
-from cfs.cli import configuration
-from cfs.cli.configuration import Configuration
+from cfs.fs.node import configuration
+from cfs.fs.node.configuration import Configuration
 
 _HEAD = """# Configuration
 

@@ -21,11 +21,11 @@ from typing import TYPE_CHECKING
 import structlog
 import trio
 
-from cfs.cli.address import is_free
 from cfs.core.errors import CfsError, cause_of
+from cfs.fs.node.address import is_free
 
 if TYPE_CHECKING:
-    from cfs.cli.client_node import ClientNode
+    from cfs.fs.node.client_node import ClientNode
 
 _LOG = structlog.get_logger()
 ADDRESS = "s3"
@@ -50,7 +50,7 @@ def told(state: Path) -> str:
     file = state / "admin" / KEY
     with suppress(CfsError, OSError):
         if not file.exists():
-            from cfs.cli.s3 import new_key  # noqa: PLC0415 - the first time only
+            from cfs.cli.commands.s3 import new_key  # noqa: PLC0415 - the first time only
 
             fresh = new_key(state / "admin")
             made = {
@@ -104,7 +104,9 @@ class Beside:
         with sock:
             if not await self._asked(sock):
                 return
-            serving = await trio.to_thread.run_sync(importlib.import_module, "cfs.cli.gateway_node")
+            serving = await trio.to_thread.run_sync(
+                importlib.import_module, "cfs.fs.node.gateway_node"
+            )
             try:
                 await serving.serve_beside(self._node, sock, self._stopped)
             except* CfsError as group:

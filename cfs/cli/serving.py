@@ -2,7 +2,7 @@
 
 A signal ends the mount, not the storing. At a shutdown every process gets SIGTERM, often after the
 mount was taken away already, and has some 90 s: what was written is stored in them. Who wants to
-lose it says so: by `cfs umount --force` (`cfs.fs.gate.unstored`), or at a terminal by pressing
+lose it says so: by `cfs umount --force` (`cfs.fs.gateway.unstored`), or at a terminal by pressing
 Ctrl-C twice more.
 """
 
@@ -16,7 +16,8 @@ from pathlib import Path
 import structlog
 import trio
 
-from cfs.fs.gate import supervisor, user_table
+from cfs.fs.gateway import supervisor
+from cfs.fs.gateway.fuse import user_table
 
 _LOG = structlog.get_logger()
 

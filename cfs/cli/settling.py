@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 
-from cfs.fs.gate.s3.access import REFRESH_S
+from cfs.fs.gateway.s3.auth.access import REFRESH_S
 
 MAP_S = 2.5
 """Clients hear of a new map when they renew their leases, every second, and look for a new volume

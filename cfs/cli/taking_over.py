@@ -13,11 +13,11 @@ import typer
 
 from cfs.cli.ask import label_of
 from cfs.cli.asked_mount import asked_mount
-from cfs.cli.jobs import follow_on
+from cfs.cli.commands.jobs import follow_on
 from cfs.cli.mounted import Place
-from cfs.cli.quantity import parse_rate
-from cfs.cli.report import report
-from cfs.fs.gate.orders import Order
+from cfs.cli.output.report import report
+from cfs.fs.gateway.fuse.orders import Order
+from cfs.fs.node.quantity import parse_rate
 
 Rate = Annotated[
     str, typer.Option("--max-rate", help="Metadata written a second: 1M is some 250 files.")

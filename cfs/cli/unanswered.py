@@ -12,10 +12,10 @@ from typing import Any
 
 import trio
 
-from cfs.cli.process import Process
 from cfs.core.api.root import GetMap
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.ids import ROOT_GROUP
+from cfs.fs.node.process import Process
 from cfs.net.tasks import open_tasks
 
 QUIET_S = 3.0

@@ -26,7 +26,7 @@ from cfs.cli.recreated import admits_more, copy_attributes, create_directory, op
 from cfs.cli.trash_entries import Entry, all_entries, purge, removed_in
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.gate.orders import Order
+from cfs.fs.gateway.fuse.orders import Order
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"

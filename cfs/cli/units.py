@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli.processes import ProcessError
-from cfs.cli.report import report
+from cfs.cli.output.report import report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
+from cfs.fs.node.processes import ProcessError
 
 UNITS = {
     Role.META: "cfs-meta", Role.STORAGE: "cfs-storage", Role.CLIENT: "cfs-mount",

@@ -15,11 +15,11 @@ import socket
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
-from cfs.cli.process import configuration_of
-from cfs.cli.quantity import address_of
-from cfs.cli.screen import typed
+from cfs.cli.output.screen import typed
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.metrics import alerts
+from cfs.fs.node.process import configuration_of
+from cfs.fs.node.quantity import address_of
 
 HOST = "127.0.0.1"
 CONFIGURATION = "prometheus.yml"

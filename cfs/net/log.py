@@ -1,7 +1,7 @@
 """The log of this process, for modules that short commands read, too.
 
 Those write none: a command says itself what is wrong, and reading structlog is a tenth of its
-start. So lines are structlog's where `cfs.cli.logs` has said where they go, and nobody's elsewhere.
+start. So lines are structlog's where `cfs.fs.node.logs` has said where they go, and nobody's elsewhere.
 """
 
 from __future__ import annotations

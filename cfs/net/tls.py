@@ -11,7 +11,7 @@ client that has not, though it runs, has `DISTRUSTED_S` for it on the connection
 
 Dates of certificates are judged here, not by OpenSSL. One that is not valid yet is as good as any:
 its issuer's clock was ahead. What one is worth that has ended, `standing` says: nothing, unless the
-transport was made otherwise (`cfs.fs.root.member.member_transport`). A server refuses such a
+transport was made otherwise (`cfs.fs.membership.member_transport`). A server refuses such a
 caller; who connects takes note only (`peer_lapsed`), and `cfs.net.pool` refuses the server once
 both clocks are known.
 

@@ -20,7 +20,7 @@ import time
 from pathlib import Path
 from typing import Self
 
-from cfs.fs.gate.attachment import abort, device_of
+from cfs.fs.gateway.fuse.attachment import abort, device_of
 from tests.chaos.wires import sh
 
 PATIENCE_S = 60.0

@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from cfs.fs.gate.attachment import device_of
+from cfs.fs.gateway.fuse.attachment import device_of
 from tests.chaos.wires import Wires, sh
 
 FS_IOC_SHUTDOWN = 0x8004587D

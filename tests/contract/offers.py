@@ -96,7 +96,11 @@ def of_commands() -> Iterator[Offer]:
     failures = [CfsError]
     for failure in failures:
         failures += failure.__subclasses__()
-        public = failure.__module__ in {"cfs.core.errors", "cfs.cli.processes", "cfs.cli.quantity"}
+        public = failure.__module__ in {
+            "cfs.core.errors",
+            "cfs.fs.node.processes",
+            "cfs.fs.node.quantity",
+        }
         if public:  # others that happen to be read are told as these
             yield (f"exit {exit_code_of(failure.__new__(failure))} {failure.__name__}",)
 

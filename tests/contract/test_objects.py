@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.core.errors import NotFound, Refused
-from cfs.fs.objects.directory import Directory
-from cfs.fs.objects.port import Objects
-from cfs.fs.objects.s3 import Account, Bucket
+from cfs.fs.backup.directory import Directory
+from cfs.fs.backup.port import Objects
+from cfs.fs.backup.s3 import Account, Bucket
 
 
 @pytest.fixture(scope="module")

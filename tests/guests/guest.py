@@ -21,7 +21,7 @@ import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
-from cfs.fs.gate.mount_table import mounts
+from cfs.fs.gateway.fuse.mount_table import mounts
 from tests.chaos.guard import Guard
 from tests.chaos.wires import Wires, sh
 from tests.guests.image import base_image

@@ -56,7 +56,7 @@ from cfs.fs.meta.state.state import State
 from cfs.fs.meta.transactions import plan
 from cfs.fs.root.segments.collector import Collector
 from cfs.fs.root.segments.compactor import Compactor
-from cfs.fs.site.source import Source
+from cfs.fs.root.sites.source import Source
 from cfs.fs.store.volume import VolumeLog
 from tests.sim import news
 

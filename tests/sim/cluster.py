@@ -15,16 +15,16 @@ from typing import Any
 
 import trio
 
-from cfs.cli.rebuild_meta import begin_terms
+from cfs.cli.commands.rebuild_meta import begin_terms
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError
 from cfs.core.root import commands, records
 from cfs.core.root.sites import SECRET_FOLLOWS
+from cfs.fs.membership.directory import Membership
 from cfs.fs.root.bootstrap import map_after
 from cfs.fs.root.jobs.keeper import lacks_fragments
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.directory import Membership
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
 from tests.sim.machine import Life, Machine

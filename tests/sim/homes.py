@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from cfs.core import levels
-from cfs.fs.root.member import directory
-from cfs.fs.root.member.directory import Membership, NodeDirectory
+from cfs.fs.membership import directory
+from cfs.fs.membership.directory import Membership, NodeDirectory
 
 
 class MemoryPath:

@@ -1,6 +1,6 @@
 """One machine with one process of the cluster: what it keeps, its ports, its lives and deaths.
 
-A process is the production wiring (`cfs.cli.meta_node`, `storage_node`, `client_node`) over
+A process is the production wiring (`cfs.fs.node.meta_node`, `storage_node`, `client_node`) over
 `SimPorts`. It may be killed (the kernel lives on: nothing written is lost, peers see the connection
 end) or lose power (what was not synced is lost, peers hear nothing), be frozen, and start again.
 What a dead life still does has no effect: its disks fail, its connections are dark.
@@ -18,9 +18,9 @@ from typing import Any
 import trio
 from msgspec import structs
 
-from cfs.cli.configuration import ClientSection, Configuration, MetaSection, StorageSection
 from cfs.core.errors import CfsError
 from cfs.fs.meta.log.log_owner import NOTE_NAME
+from cfs.fs.node.configuration import ClientSection, Configuration, MetaSection, StorageSection
 from cfs.fs.store.ledger import FILE_NAME as DISKS
 from cfs.fs.store.ledger import Ledger
 from tests.sim.clocks import Monotonic, SimWall
@@ -53,7 +53,7 @@ class Life:
     def process(self, machine: Machine, name: str) -> Any:
         """Make the process that lives: `module.Class` of `cfs.cli`, in its version."""
         module, _, role = name.partition(".")
-        made = getattr(self.version.module(f"cfs.cli.{module}"), role)
+        made = getattr(self.version.module(f"cfs.fs.node.{module}"), role)
         return made(Path(machine.name), ports=SimPorts(machine, self))
 
 
@@ -106,7 +106,7 @@ class MemoryNote:
 
 
 class SimPorts:
-    """See `cfs.cli.ports.Ports`."""
+    """See `cfs.fs.node.ports.Ports`."""
 
     inline_log = True
     meta_reserve_bytes = 32 << 10

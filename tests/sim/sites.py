@@ -1,7 +1,7 @@
 """Two sites: one follows the other while nodes, leaders and the link between them fail.
 
-`python -m tests.sim --sites --seeds 1..20`. Each site is a whole cluster; `cfs.fs.site` and the
-link between them (`cfs.cli.site_link.linked`) run as in production. Not simulated: how a site gets
+`python -m tests.sim --sites --seeds 1..20`. Each site is a whole cluster; `cfs.fs.root.sites` and the
+link between them (`cfs.fs.node.site_link.linked`) run as in production. Not simulated: how a site gets
 its identity at the other one, which lies below the transport port as TLS does.
 
 Writers put numbered files into directories of several shards, one step after another, so what is
@@ -30,8 +30,6 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cfs.cli.process import Process
-from cfs.cli.site_link import SiteLink, linked
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_INO
@@ -40,10 +38,12 @@ from cfs.core.meta.records import INODE
 from cfs.core.root import commands
 from cfs.core.root.sites import SiteRole, read_site
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
+from cfs.fs.membership.directory import Membership
 from cfs.fs.meta.state.state import GroupState
-from cfs.fs.root.member.directory import Membership
-from cfs.fs.site.follower import Follower
-from cfs.fs.site.set_aside import Entry, SetAside
+from cfs.fs.node.process import Process
+from cfs.fs.node.site_link import SiteLink, linked
+from cfs.fs.root.sites.follower import Follower
+from cfs.fs.root.sites.set_aside import Entry, SetAside
 from tests.sim import checks, stored
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.homes import SimHome
@@ -85,7 +85,7 @@ class Visitor(SimPorts):
 
 
 class SimLinks:
-    """In the place of `cfs.cli.site_link.SiteLinks`."""
+    """In the place of `cfs.fs.node.site_link.SiteLinks`."""
 
     sites: dict[str, Cluster]
 
@@ -215,7 +215,7 @@ class SitesRun:
         self.sites[B].clocks_off_ns = int(skew * 1e9)
         self.network = network
         SimLinks.sites = self.sites
-        everywhere("cfs.cli.meta_node", SiteLinks=SimLinks)
+        everywhere("cfs.fs.node.meta_node", SiteLinks=SimLinks)
         self._compare_moments()
         self.over = False
         self.writers = [Writer(self, A, n) for n in range(WRITERS)]

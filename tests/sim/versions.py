@@ -86,7 +86,7 @@ ALL = (THIS, NEXT)
 def load() -> None:
     """Have the copy ready: before runs are forked, so that it is made once."""
     for role in ("meta_node", "storage_node", "client_node"):
-        NEXT.module(f"cfs.cli.{role}")
+        NEXT.module(f"cfs.fs.node.{role}")
 
 
 def everywhere(module: str, **values: Any) -> None:

@@ -15,7 +15,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from cfs.fs.gate.attachment import device_of
+from cfs.fs.gateway.fuse.attachment import device_of
 from tests.contract import offers
 from tests.system.warm import Warm
 

@@ -6,12 +6,12 @@ import contextlib
 
 import trio
 
-from cfs.cli.process import Process
 from cfs.core.api import meta, root
 from cfs.core.api.meta import Empty
 from cfs.core.ids import group_of
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.router import Router
+from cfs.fs.node.process import Process
 
 CALL_S = 10
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from tests.system.cluster import cfs, until
 from tests.system.nodes import runs
 

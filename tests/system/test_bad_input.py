@@ -15,7 +15,7 @@ import pytest
 import trio
 from crc32c import crc32c
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.core.api import root
 from cfs.core.api.methods import BY_NAME
 from cfs.core.errors import CfsError

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.umount import answer_of
-from cfs.fs.gate.attachment import MountOptions, abort, device_of
-from cfs.fs.gate.kernel.mountpoint import attach
+from cfs.cli.commands.umount import answer_of
+from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of
+from cfs.fs.gateway.fuse.kernel.mountpoint import attach
 from tests.system.cluster import cfs, full, let_others_in, run, until
 
 BINDINGS = ("kernel", "pyfuse3")
@@ -390,7 +390,8 @@ def test_who_begins_a_clone_follows_and_ends_it(mount, place):
     def as_user(uid, *words):
         script = (
             "import os,sys,importlib\n"
-            "for name in ('main','clone','admin'): importlib.import_module(f'cfs.cli.{name}')\n"
+            "for name in ('main','commands.clone','commands.admin'):"
+            " importlib.import_module(f'cfs.cli.{name}')\n"
             f"os.setgid({uid});os.setuid({uid})\n"
             "importlib.import_module('cfs.cli.main').main()"
         )

@@ -19,7 +19,6 @@ import stat
 import pytest
 import trio
 
-from cfs.cli.client_node import connect
 from cfs.core.api import meta, root, store
 from cfs.core.api.cluster import Role
 from cfs.core.data import chunking
@@ -28,6 +27,7 @@ from cfs.core.errors import CfsError, Corrupt, FsError, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.segment import container
 from cfs.fs.meta.leases.recalls import RECALL_S_MAX
+from cfs.fs.node.client_node import connect
 from cfs.net.accounts import BOUNDS
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity

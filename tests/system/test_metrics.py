@@ -9,7 +9,7 @@ import urllib.request
 
 import pytest
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.cli.up_metrics import CONFIGURATION, RULES, TARGETS
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running

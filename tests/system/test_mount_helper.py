@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import processes
-from cfs.fs.gate import user_table
+from cfs.fs.gateway.fuse import user_table
+from cfs.fs.node import processes
 from tests.system.cluster import cfs, run, until
 
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"

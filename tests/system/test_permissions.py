@@ -354,7 +354,7 @@ def test_a_read_only_mount_refuses_every_change(place, more, binding):
 WRITE_AROUND = """
 import os, sys, trio
 from pathlib import Path
-from cfs.cli.client_node import open_files
+from cfs.fs.node.client_node import open_files
 from cfs.core.errors import FsError
 async def main():
     async with open_files(Path(sys.argv[1])) as files:

@@ -20,7 +20,7 @@ from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import SSLError
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from tests.system.cluster import Cluster, cfs, full, run, until
 
 MIB = 1 << 20

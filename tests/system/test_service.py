@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import processes
-from cfs.fs.gate.attachment import READAHEAD_KIB
-from cfs.fs.gate.mount_table import mount_at
+from cfs.fs.gateway.fuse.attachment import READAHEAD_KIB
+from cfs.fs.gateway.fuse.mount_table import mount_at
+from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 
 OPTIONS = ("--meta", 1, "--storage", 1, "--shards", 1)

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cfs.cli import processes
-from cfs.fs.gate.attachment import device_of
+from cfs.fs.gateway.fuse.attachment import device_of
+from cfs.fs.node import processes
 from tests.contract import offers
 from tests.system.cluster import cfs, run, until
 

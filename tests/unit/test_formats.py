@@ -32,12 +32,12 @@ from cfs.core.root import records as root_records
 from cfs.core.segment import container, record
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv import lmdb_store
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.meta.log import log_owner
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record, encode_batch, segment_header
 from cfs.fs.root.commands import s3 as s3_commands
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.directory import NodeDirectory
 from cfs.fs.store import identity, index, ledger
 from cfs.net import frame, hello, token, wrapping
 
@@ -47,10 +47,10 @@ ENTROPY = type("Zeroes", (), {"random_bytes": staticmethod(bytes)})()
 PLACE = record.place_of(b"d" * 16, 1, 0)
 SEALED = Sealed(ChunkId(KEY), 1, 5, b"blob")
 OTHERS = {
-    "cfs/cli/version.py": "the release's",
+    "cfs/fs/node/version.py": "the release's",
     "cfs/core/meta/acl.py": "Linux's",
     "cfs/core/meta/versions.py": "of what snapshots keep",
-    "cfs/fs/gate/s3/versions.py": "of objects",
+    "cfs/fs/gateway/s3/objects/versions.py": "of objects",
 }
 """Modules with a version that is none of a format of ours."""
 LITERAL = re.compile(
@@ -59,7 +59,7 @@ LITERAL = re.compile(
 )
 """A version that a module gives itself."""
 ELSEWHERE = {
-    "cfs.fs.gate.kernel.door": "test_relay",
+    "cfs.fs.gateway.fuse.kernel.door": "test_relay",
 }
 """Formats without a specimen, and which test has them."""
 
@@ -307,7 +307,7 @@ def test_a_later_directory_is_named_and_a_flipped_bit_is_not_taken_for_one(name,
 
 def test_every_format_has_a_specimen():
     owned = {module for module, form in table.formats() if form.levels}
-    assert owned == {*SPECIMENS, *ELSEWHERE, "cfs.fs.root.member.directory"}
+    assert owned == {*SPECIMENS, *ELSEWHERE, "cfs.fs.membership.directory"}
 
 
 def test_the_page_lists_every_format():

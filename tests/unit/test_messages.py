@@ -76,7 +76,7 @@ def test_the_page_knows_what_the_status_says_and_nothing_else():
     assert [q for q, pattern in known if not any(pattern.search(s) for s in said)] == []
 
 
-@pytest.mark.parametrize("path", sorted((TOP / "cfs/cli").glob("*.py")), ids=lambda p: p.stem)
+@pytest.mark.parametrize("path", sorted((TOP / "cfs/cli").rglob("*.py")), ids=lambda p: p.stem)
 def test_an_error_of_a_command_goes_on_after_the_fact(path):
     """As in "X is not mounted; see 'mount'": STYLE is object, fact, next action."""
     for node in ast.walk(ast.parse(path.read_text())):

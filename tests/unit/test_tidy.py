@@ -79,7 +79,7 @@ PARTS = {
 @pytest.mark.parametrize("types", [False, True])
 def test_imports_have_no_circle(*, types: bool) -> None:
     graph = {name_of(path): imported(ast.parse(path.read_text()), types=types) for path in MODULES}
-    assert "cfs.cli.overview" in graph["cfs.cli.status"]
+    assert "cfs.cli.output.overview" in graph["cfs.cli.commands.status"]
     for name, imports in graph.items() if types else ():
         imports -= {whole for whole, parts in PARTS.items() if name.rpartition(".")[2] in parts}
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names one

@@ -2,7 +2,7 @@
 
 To add one: its request, answer and row here; its function in a `table`, as that of
 `cfs.fs.root.commands.admin`, whose `OF_BOTH_SITES` lists what a following site refuses; its command
-line as those of `cfs.cli.admin`, by `ask_admin`; then `make man`. A function that changes the
+line as those of `cfs.cli.commands.admin`, by `ask_admin`; then `make man`. A function that changes the
 cluster proposes a command of `cfs.core.root.commands`; a new one joins `AnyCommand` there and
 `_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and its line in `cfs.core.levels.TABLE`.
 `cfs.fs.root.office` joins all tables.

@@ -33,7 +33,7 @@ class Role(enum.StrEnum):
     READER = "reader"
     """A client that may change nothing."""
     SITE = "site"
-    """Another site; see `cfs.fs.site`."""
+    """Another site; see `cfs.fs.root.sites`."""
 
 
 class Profile(msgspec.Struct, frozen=True, array_like=True):

@@ -2,7 +2,7 @@
 
 To add one: its messages in a module beside this one, a row here, its function in the `handlers` of
 a service, most often `cfs.fs.meta.service`, `cfs.fs.root.service` or `cfs.fs.store.service`;
-`cfs.cli.meta_node` and `cfs.cli.storage_node` join those of all services. A node ends the
+`cfs.fs.node.meta_node` and `cfs.fs.node.storage_node` join those of all services. A node ends the
 connection at a method it does not know: so one comes with a line in `cfs.core.levels.TABLE`, and
 is called only when the cluster's map has that level.
 

@@ -163,7 +163,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     full: str = ""
     """What a metadata node's disk has no room for."""
     unreached: dict[int, str] = {}
-    """Other nodes that this one cannot reach, and why; see `cfs.fs.root.member.reach`."""
+    """Other nodes that this one cannot reach, and why; see `cfs.fs.membership.reach`."""
     now_ms: int = 0
     """Wall time there; 0: not told."""
     newest: int = 1

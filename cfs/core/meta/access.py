@@ -11,7 +11,7 @@ shard checks the directory or inode that an operation names; the directories on 
 checked by whoever walks, name by name. What a descriptor was opened for is decided at open.
 
 Capabilities and user namespaces are not known here. A mount leaves them to the kernel, and names a
-caller only where the kernel's decision is not enough (`cfs.fs.gate.permissions`).
+caller only where the kernel's decision is not enough (`cfs.fs.gateway.fuse.permissions`).
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ class ReplicationRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     rate: int = 0
     """Bytes a second; 0: no limit."""
     evicted_moment: int = 0
-    """The last recovery point of which a full secondary released data; see `cfs.fs.site.space`."""
+    """The last recovery point of which a full secondary released data; see `cfs.fs.root.sites.space`."""
 
 
 records.add_kind(ReplicationRecord)

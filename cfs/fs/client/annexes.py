@@ -134,7 +134,7 @@ class Annexes:
 def rebound(value: bytes, source: Attr, copy: Attr) -> bytes:
     """Return the `NOTES` attribute for a copy that has the same bytes as its source.
 
-    The ETag in it is valid for one inode and data version (`cfs.fs.gate.s3.notes`). It is valid
+    The ETag in it is valid for one inode and data version (`cfs.fs.gateway.s3.objects.metadata`). It is valid
     for the copy only if it was valid for the source.
     """
     try:

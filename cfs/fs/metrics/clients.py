@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from cfs.fs.client.files import Files
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
-from cfs.fs.gate.kernel.measured import Meter
-from cfs.fs.gate.s3.measured import Meter as S3Meter
+from cfs.fs.gateway.fuse.kernel.measured import Meter
+from cfs.fs.gateway.s3.measured import Meter as S3Meter
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING

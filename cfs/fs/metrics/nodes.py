@@ -10,10 +10,10 @@ from collections.abc import Mapping
 
 from cfs.core.api.root import Heartbeat
 from cfs.core.api.store import StoreStat
+from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
-from cfs.fs.root.member.heartbeat import HeartbeatSender
 from cfs.net.histogram import Histogram
 
 

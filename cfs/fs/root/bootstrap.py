@@ -22,9 +22,9 @@ from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
 from cfs.core.root.sites import SECRET_FOLLOWS, SECRET_LINK
+from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.root.commands.s3 import SECRET_PRIVATE, wrap_private
 from cfs.fs.root.keys.vault import SECRET_CUTS, Vault
-from cfs.fs.root.member.directory import Membership, NodeDirectory
 from cfs.fs.root.ports import Host
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.identity import Identity
@@ -45,7 +45,7 @@ class Followed(msgspec.Struct, frozen=True, kw_only=True):
     shard_count: int
     volume_key: bytes
     link: dict[str, bytes]
-    """This cluster's identity there; see `cfs.cli.site_link`."""
+    """This cluster's identity there; see `cfs.fs.node.site_link`."""
     cuts: int = 0
     """Seed of cut points there: what both store is deduplicated alike."""
 

@@ -16,21 +16,21 @@ import trio
 from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands, records, sites
 from cfs.core.root.nodes import read_settings
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.keeper import Keeper
 from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.member.directory import NodeDirectory
 from cfs.fs.root.placement.balancer import Balancer
 from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.quotas import Quotas
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.collector import Collector
 from cfs.fs.root.segments.compactor import Compactor
+from cfs.fs.root.sites.neighbour import Neighbour
 from cfs.fs.root.snapshots import Snapshots
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
-from cfs.fs.site.neighbour import Neighbour
 from cfs.net.ports import Threads
 
 _LOG = structlog.get_logger()

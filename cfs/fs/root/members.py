@@ -22,7 +22,7 @@ import trio
 from cfs.core.api.cluster import NodeState, ShardPlacement
 from cfs.core.errors import CfsError, NoSpace
 from cfs.core.raft.message import Config
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.ports import Group, Host
 from cfs.fs.root.workers import Worker
 

@@ -15,6 +15,8 @@ import trio
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.root import WorkerStatus
 from cfs.core.root.nodes import read_settings
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.all_shards import AllShards
 from cfs.fs.root.checks.comparer import Comparer
 from cfs.fs.root.checks.fsck import FsckJob
@@ -40,8 +42,6 @@ from cfs.fs.root.jobs.trees import Connect, TreeJobs
 from cfs.fs.root.keys.master import MasterKey
 from cfs.fs.root.keys.vault import Vault
 from cfs.fs.root.led import LedRoot
-from cfs.fs.root.member.directory import Membership, NodeDirectory
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.members import Members
 from cfs.fs.root.paths import Paths
 from cfs.fs.root.placement.balancer import Balancer
@@ -65,11 +65,11 @@ from cfs.fs.root.segments.rewriter import DataPath, Rewriter
 from cfs.fs.root.segments.survey import Found, Survey
 from cfs.fs.root.segments.sweep import Sweep
 from cfs.fs.root.service import Number, RootService, count_alone
+from cfs.fs.root.sites.link import Links
+from cfs.fs.root.sites.neighbour import Neighbour
 from cfs.fs.root.snapshots import Snapshots
 from cfs.fs.root.upgrade import Upgrade
 from cfs.fs.root.workers import Worker
-from cfs.fs.site.link import Links
-from cfs.fs.site.neighbour import Neighbour
 from cfs.net.ports import Calls, Entropy, Threads, WallClock
 from cfs.net.rpc import Handler
 

@@ -16,7 +16,7 @@ from cfs.core.api.methods import Internal
 from cfs.core.errors import CfsError, Malformed, NotFound
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.segments.sweep import Shards
 from cfs.net.tasks import run_all
 

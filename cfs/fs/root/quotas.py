@@ -27,7 +27,7 @@ from cfs.core.meta.results import Capped, CappedRow
 from cfs.core.root import quotas
 from cfs.core.root.quotas import PutQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import get_counters
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards
 from cfs.fs.root.workers import Worker

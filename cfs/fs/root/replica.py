@@ -21,7 +21,7 @@ from cfs.core.root.commands import AnyCommand
 from cfs.core.root.map import read_map
 from cfs.core.root.nodes import degraded_since
 from cfs.core.root.records import ClusterRecord, NodeRecord
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.ports import Group, Host
 
 POLL_S = 0.2

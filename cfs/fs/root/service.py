@@ -24,6 +24,7 @@ from cfs.core.place import domains
 from cfs.core.root import commands, records, snapshots
 from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.admin import AdminCommands
 from cfs.fs.root.commands.s3 import read_access
 from cfs.fs.root.health import skew
@@ -31,7 +32,6 @@ from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
 from cfs.fs.root.keys import admission as standing
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.net.certificates import LEAF_VALID_S, Subject, subject_of
 from cfs.net.clocks import moment

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from cfs.cli import address
+from cfs.fs.node import address
 
 HOSTS = {
     "a.example": ["127.0.1.1"],  # as Debian's installer writes it

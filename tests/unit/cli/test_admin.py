@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from cfs.cli import admin, jobs
+from cfs.cli.commands import admin, jobs
 from cfs.core.api.admin import JobControl
 
 

@@ -21,7 +21,7 @@ def asked(monkeypatch, tmp_path, method, refuse):
     process = SimpleNamespace(
         pool=SimpleNamespace(run=run), leader=SimpleNamespace(ask=refuse), view=None
     )
-    monkeypatch.setattr("cfs.cli.process.Process", lambda _directory: process)
+    monkeypatch.setattr("cfs.fs.node.process.Process", lambda _directory: process)
     ask.ask_root(tmp_path, method, None)
 
 

@@ -16,18 +16,18 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.cli.backup import Backup, read_manifest, read_records
-from cfs.cli.meter import Meter
+from cfs.cli.commands.backup import Backup, read_manifest, read_records
+from cfs.cli.output.meter import Meter
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.raft.message import Config
+from cfs.fs.backup.directory import Directory
 from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.membership.leader import RootLeader
 from cfs.fs.meta.state import exporter
 from cfs.fs.meta.state.exporter import HELD_S, IDLE_S, LOOK_S, Exporter
 from cfs.fs.meta.state.snapshot import Outgoing, read_header, records_of
 from cfs.fs.meta.state.state import State
-from cfs.fs.objects.directory import Directory
 from cfs.fs.root.jobs.pace import Pace
-from cfs.fs.root.member.leader import RootLeader
 
 GROUPS = (0, 1, 2)
 RECORDS = 9_000

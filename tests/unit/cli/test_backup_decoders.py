@@ -14,11 +14,11 @@ import zstandard
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cfs.cli.backup import UNPACKED_BYTES_MAX, read_manifest, read_records, root_state
+from cfs.cli.commands.backup import UNPACKED_BYTES_MAX, read_manifest, read_records, root_state
 from cfs.core.errors import Corrupt, Malformed
 from cfs.core.levels import Newer
+from cfs.fs.backup.directory import Directory
 from cfs.fs.meta.state.snapshot import piece_of
-from cfs.fs.objects.directory import Directory
 from tests.unit.damage import json_values, seeded, spliced
 
 PIECE = piece_of([(b"key", b"value" * 20), (b"other", b"")])

@@ -1,6 +1,6 @@
 import pytest
 
-from cfs.cli.configuration import (
+from cfs.fs.node.configuration import (
     Configuration,
     ConfigurationError,
     NodeSection,

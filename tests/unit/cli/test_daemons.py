@@ -3,7 +3,7 @@ import sys
 
 import pytest
 
-from cfs.cli.daemons import daemons
+from cfs.fs.node.daemons import daemons
 
 SLEEPER = "import sys, time; print('up', flush=True); time.sleep(60)"
 

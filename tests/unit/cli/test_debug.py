@@ -2,7 +2,7 @@
 
 import pytest
 
-from cfs.cli.debug import censored
+from cfs.cli.commands.debug import censored
 
 LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import down as command
-from cfs.cli import processes
-from cfs.cli.configuration import FILE_NAME
+from cfs.cli.commands import down as command
 from cfs.core.errors import CfsError
+from cfs.fs.node import processes
+from cfs.fs.node.configuration import FILE_NAME
 
 
 @pytest.mark.parametrize("lost", ["", "disk full"])

@@ -8,12 +8,13 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from cfs.cli import joining, node, units
-from cfs.cli.configuration import FILE_NAME, ConfigurationError, load
+from cfs.cli import joining, units
+from cfs.cli.commands import node
 from cfs.cli.joining import Joining, enrol_machine, read_token
 from cfs.core.api.admin import Readmit
 from cfs.core.errors import CfsError, Refused
-from cfs.fs.root.member.directory import NodeDirectory
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.node.configuration import FILE_NAME, ConfigurationError, load
 from cfs.net.token import decode_token
 from tests.contract import offers
 from tests.unit.fs.root.test_join import first_node

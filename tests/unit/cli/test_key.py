@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from cfs.cli.key import combine, combine_key, split_key
+from cfs.cli.commands.key import combine, combine_key, split_key
 from cfs.core.errors import CfsError
 
 KEY = bytes(range(32))

@@ -8,11 +8,11 @@ import typer
 from typer.testing import CliRunner
 
 from cfs.cli import location
-from cfs.cli.cluster import make, write_configuration
-from cfs.cli.configuration import Configuration
-from cfs.cli.daemons import Daemon
-from cfs.cli.quantity import ConfigurationError
-from cfs.fs.root.member.directory import Membership, NodeDirectory
+from cfs.cli.commands.cluster import make, write_configuration
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.node.configuration import Configuration
+from cfs.fs.node.daemons import Daemon
+from cfs.fs.node.quantity import ConfigurationError
 
 
 class Identities:

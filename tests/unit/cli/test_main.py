@@ -18,8 +18,8 @@ from cfs.cli import main
             "status --dir /none",
             (
                 "asyncio",
-                "cfs.cli.meta_node",
-                "cfs.cli.storage_node",
+                "cfs.fs.node.meta_node",
+                "cfs.fs.node.storage_node",
                 "cfs.fs.client",
                 "pydantic",
                 "structlog",
@@ -27,8 +27,11 @@ from cfs.cli import main
         ),
         ("--help", ("cfs.cli.location", "cryptography", "msgspec", "trio")),
         ("admin job", ("cfs.cli.location", "cryptography", "msgspec", "trio")),
-        ("snapshot create -h", ("cfs.cli.process", "cfs.fs.client.files", "structlog", "trio")),
-        ("serve storage --dir /none", ("cfs.cli.meta_node", "cfs.fs.client", "cfs.fs.gate.kernel")),
+        ("snapshot create -h", ("cfs.fs.node.process", "cfs.fs.client.files", "structlog", "trio")),
+        (
+            "serve storage --dir /none",
+            ("cfs.fs.node.meta_node", "cfs.fs.client", "cfs.fs.gateway.fuse.kernel"),
+        ),
     ],
 )
 def test_only_the_command_that_was_asked_for_is_imported(words, without):
@@ -79,7 +82,7 @@ def test_a_shell_completes_without_importing_commands(line, said):
     )  # fmt: skip
     *found, modules = done.stdout.splitlines()
     assert " ".join(found) == said
-    assert not {"trio", "cfs.cli.status", "cfs.cli.ask"} & set(modules.split())
+    assert not {"trio", "cfs.cli.commands.status", "cfs.cli.ask"} & set(modules.split())
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.cli import malloc
-from cfs.cli.malloc import DATA, GROWN_BYTES, TRIM_S, give_back
+from cfs.fs.node import malloc
+from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, give_back
 
 
 class Ring:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from cfs.cli.meter import Meter
+from cfs.cli.output.meter import Meter
 
 
 def test_people_see_a_bar(capsys: pytest.CaptureFixture[str]) -> None:

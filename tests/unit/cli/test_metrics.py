@@ -9,11 +9,11 @@ import pytest
 import structlog
 import trio
 
-from cfs.cli import metrics
-from cfs.cli.processes import ProcessError
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.cli.up_metrics import CONFIGURATION, RULES, Addresses
 from cfs.fs.metrics.table import DIRTY
+from cfs.fs.node import metrics
+from cfs.fs.node.processes import ProcessError
 from cfs.net.counters import Counters
 from cfs.net.system import SystemEntropy
 from cfs.net.usage import Usage

@@ -4,11 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import mount_helper, mount_options
-from cfs.cli.daemons import Daemon
+from cfs.cli import mount_options
+from cfs.cli.commands import mount_helper
 from cfs.cli.mount_options import Options, Startup, View, parse
-from cfs.cli.quantity import ConfigurationError
 from cfs.core.errors import Refused
+from cfs.fs.node.daemons import Daemon
+from cfs.fs.node.quantity import ConfigurationError
 
 
 @pytest.mark.parametrize(("text", "view", "startup"), [

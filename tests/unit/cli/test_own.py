@@ -6,13 +6,13 @@ import pwd
 
 import pytest
 
-from cfs.cli import debug, own
-from cfs.cli.configuration import FILE_NAME
-from cfs.cli.rebuild_meta import rebuild_meta
-from cfs.cli.replace_disk import replace_disk
-from cfs.cli.restore import recover_meta
+from cfs.cli.commands import debug, own
+from cfs.cli.commands.rebuild_meta import rebuild_meta
+from cfs.cli.commands.replace_disk import replace_disk
+from cfs.cli.commands.restore import recover_meta
 from cfs.core.errors import Refused
 from cfs.fs.disk.whole import write_whole
+from cfs.fs.node.configuration import FILE_NAME
 
 NOBODY = pwd.getpwnam("nobody")
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from cfs.cli.configuration import ConfigurationError, S3Section
 from cfs.cli.places import open_place
-from cfs.fs.objects import s3
+from cfs.fs.backup import s3
+from cfs.fs.node.configuration import ConfigurationError, S3Section
 
 AROUND = "http://127.0.0.1:9"
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import processes
+from cfs.fs.node import processes
 
 SLEEPER = "import sys, time; time.sleep(60)"
 

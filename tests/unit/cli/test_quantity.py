@@ -2,10 +2,10 @@
 
 import pytest
 
-from cfs.cli import quantity
-from cfs.cli.quantity import ConfigurationError
 from cfs.core.api.cluster import Profile
 from cfs.core.code import erasure
+from cfs.fs.node import quantity
+from cfs.fs.node.quantity import ConfigurationError
 
 READ = {
     quantity.bytes_of: {

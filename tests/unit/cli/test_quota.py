@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
-from cfs.cli import quota
-from cfs.cli.quota import in_force
+from cfs.cli.commands import quota
+from cfs.cli.commands.quota import in_force
 from cfs.core.api.admin import QuotaRemove, QuotaRow
 from cfs.core.api.quota import UNLIMITED, USER
 

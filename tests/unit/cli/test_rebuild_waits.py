@@ -8,7 +8,8 @@ from unittest import mock
 
 import pytest
 
-from cfs.cli import rebuild_meta, waiting
+from cfs.cli import waiting
+from cfs.cli.commands import rebuild_meta
 from cfs.core.errors import Refused
 
 

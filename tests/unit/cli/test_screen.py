@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from rich.table import Table
 
-from cfs.cli import screen
-from cfs.cli.jobs import Bar
-from cfs.cli.screen import Console, one_line, styled, typed
+from cfs.cli.commands.jobs import Bar
+from cfs.cli.output import screen
+from cfs.cli.output.screen import Console, one_line, styled, typed
 from cfs.core.api.admin import Job
 
-COMMANDS = Path(screen.__file__).parent
+COMMANDS = Path(screen.__file__).parents[1]
 NAMES = ["[id]", "a[/b]", "[red]", "[/]", ":smile:", "[link=x]y", "\\[x]", "a  b", "Größe ☃"]
 HOSTILE = "x\x1b[2J\x1b]0;t\x07\r\x9b1mé\u202e"
 HARMLESS = "x\\x1b[2J\\x1b]0;t\\x07\\r\\x9b1mé\\u202e"
@@ -72,8 +72,8 @@ def test_what_is_echoed_steers_no_terminal_but_rich_does():
     program = f"""
 import sys, typer
 from rich.live import Live
-from cfs.cli.jobs import Bar
-from cfs.cli.screen import Console, guard, styled
+from cfs.cli.commands.jobs import Bar
+from cfs.cli.output.screen import Console, guard, styled
 guard()
 typer.echo({HOSTILE!r} + "\\udcff")
 print("\\udcff[id]")
@@ -107,7 +107,7 @@ def test_a_command_says_every_name_as_it_is(tmp_path):
 def test_what_commands_print_goes_through_the_screen():
     """Rich's own console takes brackets in names for markup."""
     found = set()
-    for path in COMMANDS.glob("*.py"):
+    for path in COMMANDS.rglob("*.py"):
         text = path.read_text()
         names = {
             name.name

@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cfs.cli import serve
-from cfs.cli.processes import ProcessError
-from cfs.cli.replace_disk import replace_disk
+from cfs.cli.commands import serve
+from cfs.cli.commands.replace_disk import replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.disk.whole import FileNote
-from cfs.fs.root.member.directory import Membership
+from cfs.fs.membership.directory import Membership
+from cfs.fs.node.processes import ProcessError
 from cfs.fs.store.identity import Identity
 from cfs.fs.store.ledger import FILE_NAME, Ledger
 from cfs.fs.store.place import place_on

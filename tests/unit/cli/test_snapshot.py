@@ -1,7 +1,7 @@
 import pytest
 
-from cfs.cli.quantity import ConfigurationError
-from cfs.cli.snapshot import _parse_keep
+from cfs.cli.commands.snapshot import _parse_keep
+from cfs.fs.node.quantity import ConfigurationError
 
 
 @pytest.mark.parametrize("text", ["hourly=24,daily=7", " hourly = 24, daily = 7 "])

@@ -11,9 +11,9 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
-from cfs.cli import overview
-from cfs.cli.overview import ROWS_MAX, UNBOUNDED, Overview
-from cfs.cli.status import as_plain, completed
+from cfs.cli.commands.status import as_plain, completed
+from cfs.cli.output import overview
+from cfs.cli.output.overview import ROWS_MAX, UNBOUNDED, Overview
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.root import Heartbeat, NodeStatus, Status, WorkerStatus
 from cfs.core.api.store import StoreStat

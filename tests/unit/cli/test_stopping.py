@@ -4,8 +4,8 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.cli import processes, stopping
-from cfs.cli.daemons import Daemon
+from cfs.fs.node import processes, stopping
+from cfs.fs.node.daemons import Daemon
 
 
 def test_a_node_waits_for_mounts_of_its_own_cluster_that_store(tmp_path, monkeypatch):

@@ -10,8 +10,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import system_files
-from cfs.cli.system_files import HELPERS, INSTALLED, PREFIX, PROGRAM, SOURCES
+from cfs.cli.commands import system_files
+from cfs.cli.commands.system_files import HELPERS, INSTALLED, PREFIX, PROGRAM, SOURCES
 from tests.contract import offers
 
 TOP = Path(__file__).parents[3]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import umount
+from cfs.cli.commands import umount
 from cfs.core.errors import Refused
 
 

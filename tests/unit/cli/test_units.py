@@ -11,14 +11,16 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.cli import gateway_node, mount, mount_options, process, remount, stopping, umount, units
-from cfs.cli.client_node import wait_for_cluster
-from cfs.cli.daemons import Daemon
-from cfs.cli.system_files import SOURCES
+from cfs.cli import mount_options, units
+from cfs.cli.commands import mount, remount, umount
+from cfs.cli.commands.system_files import SOURCES
 from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.fs.client.limits import Limits
-from cfs.fs.gate import attachment
-from cfs.fs.gate.seal import seal
+from cfs.fs.gateway.fuse import attachment
+from cfs.fs.gateway.fuse.seal import seal
+from cfs.fs.node import gateway_node, process, stopping
+from cfs.fs.node.client_node import wait_for_cluster
+from cfs.fs.node.daemons import Daemon
 
 
 def settings(role):

@@ -5,7 +5,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from cfs.cli import up
+from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from unittest import mock
 
-from cfs.cli import upgrade, waiting
+from cfs.cli import waiting
+from cfs.cli.commands import upgrade
 from cfs.core.api import admin
 
 

@@ -33,7 +33,7 @@ EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
 
 class Note(Protocol):
-    """Where it is noted which groups begin empty: `cfs.fs.root.member.directory.NodeDirectory`."""
+    """Where it is noted which groups begin empty: `cfs.fs.membership.directory.NodeDirectory`."""
 
     def rebuilding(self) -> dict[int, int]:
         """Give groups and their terms."""

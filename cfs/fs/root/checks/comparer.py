@@ -15,8 +15,8 @@ import trio
 
 from cfs.core.errors import CfsError, Retryable
 from cfs.core.root import commands
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.checks.replicas import Replicas
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.workers import Worker
 from cfs.net.ports import WallClock

@@ -32,10 +32,10 @@ from cfs.core.meta import check, queries
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta.results import Reclaimed
 from cfs.core.root import commands, findings, sites
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.checks.ancestry import Ancestry
 from cfs.fs.root.checks.tallies import Links, Tallies
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.paths import Paths
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards

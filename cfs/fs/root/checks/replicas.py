@@ -17,7 +17,7 @@ import trio
 from cfs.core.api.cluster import NodeState, ShardPlacement
 from cfs.core.api.scrub import DigestOf, DigestReply, Finding, RebuildReplica
 from cfs.core.errors import CfsError, DeadlineExceeded
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 

@@ -27,13 +27,13 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
 from cfs.core.root import commands, findings
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.checks.replicas import Replicas
 from cfs.fs.root.checks.stripes import Stripes
 from cfs.fs.root.health.conditions import disks_lacking
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.jobs.keeper import lacks_fragments
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.placement.gaps import WRITTEN_S, Gaps
 from cfs.fs.root.replica import RootReplica
 from cfs.net.ports import Calls, WallClock

@@ -25,7 +25,7 @@ from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.errors import FsError, Unavailable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.segments.sweep import Shards, Sweep
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all

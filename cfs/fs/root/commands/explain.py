@@ -19,7 +19,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, SegmentId, group_of, shard_of
 from cfs.core.place.group import placement_group_of
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.paths import Paths
 from cfs.fs.root.segments.sweep import Shards
 from cfs.net.ports import Calls

@@ -27,9 +27,9 @@ from cfs.core.meta import totals
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.core.root.records import JobState
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.admin import Table
 from cfs.fs.root.jobs.runner import Jobs
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.paths import Paths
 from cfs.fs.root.quotas import Quotas, add_up
 from cfs.fs.root.replica import RootReplica

@@ -8,7 +8,7 @@ from cfs.core.api.admin import Usage, UsageRow
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.insight import GetUsage, UsageReply
 from cfs.core.errors import CfsError
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.paths import Paths
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks

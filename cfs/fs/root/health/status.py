@@ -21,12 +21,12 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.root import records
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.nodes import read_settings
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root import upgrade
 from cfs.fs.root.health import conditions, exposure, survival
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.kinds import Problem
 from cfs.fs.root.health.skew import skews
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments import relinker
 from cfs.net.tasks import open_tasks

@@ -25,7 +25,7 @@ newest cursor after a pause that grows to `RETRY_S_MAX`; any other error fails t
 operator may resume it. Nothing it raises takes the process down.
 
 Start one with `await office.jobs.start("scrub", spec, started_by="cluster")` on the root leader, or
-with the command `job_start` (`cfs.cli.jobs.start_and_follow`, which also shows progress).
+with the command `job_start` (`cfs.cli.commands.jobs.start_and_follow`, which also shows progress).
 A spec is a dict of plain values, checked by `kind.check` where it is given. `kind.key(spec)`
 names what no two jobs may do at once.
 """

@@ -5,7 +5,7 @@
     result  files, bytes, directories, removed, unchanged
 
 The root leader does it as a client of its own cluster, with the rights of whoever asked. Anybody
-who has a mount may ask, through it (`cfs.fs.gate.kernel.controls`), and look at what he has asked
+who has a mount may ask, through it (`cfs.fs.gateway.fuse.kernel.controls`), and look at what he has asked
 for. The client is there only while such a job runs, and takes leave of the shards when it is
 interrupted, so that nobody waits for its leases.
 """
@@ -48,7 +48,7 @@ KEEP_S = 1.0
 LEAVE_S = 10.0
 
 Connect = Callable[[trio.Nursery], Awaitable[Files]]
-"""Makes a client whose work goes on in a nursery: `cfs.cli.client_node.connect`."""
+"""Makes a client whose work goes on in a nursery: `cfs.fs.node.client_node.connect`."""
 
 
 class FormerQuotas(Protocol):

@@ -27,9 +27,9 @@ from cfs.core.errors import CfsError, Malformed, Refused, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.root import commands, records
 from cfs.core.root.sites import PLAIN
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.directory import NodeDirectory
 from cfs.fs.root.replica import RootReplica
 from cfs.net.handlers import Context, Handler
 from cfs.net.ports import Calls, Entropy, Threads

@@ -29,8 +29,8 @@ from cfs.core.ids import SegmentId
 from cfs.core.place import repair
 from cfs.core.place.group import placement_group_of
 from cfs.core.place.repair import Copies, owner_of
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.jobs.jobs import JobContext
-from cfs.fs.root.member.view import ClusterView
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 

@@ -17,7 +17,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import FragmentInfo, ListFragments
 from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.net.ports import Calls
 from cfs.net.tasks import run_all
 

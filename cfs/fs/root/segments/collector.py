@@ -39,7 +39,7 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase, RoundRecord
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import ASKS_AT_ONCE, Shards, Sweep
 from cfs.fs.root.workers import Worker

@@ -25,7 +25,7 @@ from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, results
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.view import ClusterView
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 

@@ -13,7 +13,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
-from cfs.fs.gate.kernel import message
+from cfs.fs.gateway.fuse.kernel import message
 from tests.unit.fs.client.world import SlowKernel, World, run
 from tests.unit.seeds import seeds
 

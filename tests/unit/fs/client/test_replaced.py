@@ -15,7 +15,7 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
-from cfs.fs.gate.kernel import whiteout
+from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.meta.shard.led import LINGER_S
 from tests.unit.fs.client.world import World, run
 

@@ -18,13 +18,13 @@ from cfs.core.errors import Corrupt, NotLeader, Unavailable, cause_of
 from cfs.core.raft.message import SnapshotMeta
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.membership.heartbeat import load_of
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, Prepared, Wal
 from cfs.fs.meta.log.wal_format import Kind
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.state.group_record import record_hash
 from cfs.fs.meta.state.snapshot import PIECE_BYTES
 from cfs.fs.meta.state.state import State
-from cfs.fs.root.member.heartbeat import load_of
 from tests.unit.fs.meta.host_cluster import Cluster, Node, running, until
 
 Story = Callable[[Path], Awaitable[None]]

@@ -10,7 +10,7 @@ import trio.testing
 from cfs.core.api.root import HeartbeatReply
 from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.core.levels import Newer
-from cfs.fs.root.member.heartbeat import PERIOD_S, SILENCE_S, HeartbeatSender
+from cfs.fs.membership.heartbeat import PERIOD_S, SILENCE_S, HeartbeatSender
 
 
 class View:

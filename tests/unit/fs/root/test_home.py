@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cfs.fs.root.member.directory import NodeDirectory
+from cfs.fs.membership.directory import NodeDirectory
 
 
 def test_a_node_without_replicas_may_begin_empty_too(tmp_path):

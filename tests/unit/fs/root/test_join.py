@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import trio
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.core.api import root
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.fs.membership import renewal
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.join import join
 from cfs.fs.root import members
 from cfs.fs.root.bootstrap import Plan, create_cluster
-from cfs.fs.root.member import renewal
-from cfs.fs.root.member.directory import NodeDirectory
-from cfs.fs.root.member.join import join
 from cfs.net.system import SystemClock, SystemEntropy
 from tests.unit.fs.root.processes import Process
 

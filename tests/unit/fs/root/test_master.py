@@ -18,11 +18,11 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine, volume_key_name
 from cfs.core.root.sites import SECRET_CONFLICTS, SECRET_FOLLOWS, SECRET_LINK
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.jobs.jobs import JobContext
 from cfs.fs.root.jobs.pace import Pace
 from cfs.fs.root.keys.master import MasterKey, mark
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.directory import NodeDirectory
 from cfs.net.certificates import Authority
 from tests.unit.fs.root.fakes import FakeCalls, InlineThreads, SeededEntropy
 

@@ -10,7 +10,7 @@ import trio
 
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import DeadlineExceeded, Refused, Unavailable
-from cfs.fs.root.member.reach import PROBERS, TRIES, Reach, called_by
+from cfs.fs.membership.reach import PROBERS, TRIES, Reach, called_by
 
 
 def node(number: int, host: str, *, state: NodeState = NodeState.IN) -> Node:

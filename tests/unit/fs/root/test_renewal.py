@@ -11,8 +11,8 @@ import trio
 import trio.testing
 
 from cfs.core.api import root
-from cfs.fs.root.member.directory import Membership, NodeDirectory
-from cfs.fs.root.member.renewal import Renewal
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.renewal import Renewal
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.identity import Identity
 from tests.unit.fs.root.fakes import NOW_NS, InlineThreads
@@ -80,12 +80,12 @@ def renewals(path: Path, *, own_day: float, tells: bool = True, days: float = 32
 def test_renewal_follows_the_cluster_clock(
     tmp_path: Path, own_day: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cfs.fs.root.member.renewal.LOOK_S", 1800.0)
+    monkeypatch.setattr("cfs.fs.membership.renewal.LOOK_S", 1800.0)
     assert renewals(tmp_path, own_day=own_day) == [14, 29]
 
 
 def test_without_the_cluster_clock_its_own_must_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cfs.fs.root.member.renewal.LOOK_S", 1800.0)
+    monkeypatch.setattr("cfs.fs.membership.renewal.LOOK_S", 1800.0)
     assert renewals(tmp_path, own_day=0, tells=False) == [14, 29]

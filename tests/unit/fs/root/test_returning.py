@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 import trio
 
-from cfs.cli.up import free_port
+from cfs.cli.commands.up import free_port
 from cfs.core.api import root
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.fs.disk.memory import MemoryDirectory
+from cfs.fs.membership.join import join
 from cfs.fs.root import members
 from cfs.fs.root.bootstrap import Plan, create_cluster
-from cfs.fs.root.member.join import join
 from cfs.net.system import SystemEntropy
 from tests.unit.fs.root.fakes import NOW_NS
 from tests.unit.fs.root.processes import Process

@@ -18,6 +18,10 @@ from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import CfsError, Malformed, NotFound, NotLeader, Refused, Unavailable
 from cfs.core.root import commands
 from cfs.core.root.records import SettingsRecord
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.heartbeat import HeartbeatSender, rss_anon_bytes
+from cfs.fs.membership.leader import RootLeader
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root import bootstrap
 from cfs.fs.root.bootstrap import Plan, create_cluster
 from cfs.fs.root.commands.admin import AdminCommands
@@ -25,10 +29,6 @@ from cfs.fs.root.health.conditions import watermarks
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
 from cfs.fs.root.keys.vault import Vault
-from cfs.fs.root.member.directory import NodeDirectory
-from cfs.fs.root.member.heartbeat import HeartbeatSender, rss_anon_bytes
-from cfs.fs.root.member.leader import RootLeader
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.placement.placer import Placer
 from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.service import INTERIM_S, RootService

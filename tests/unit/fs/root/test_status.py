@@ -38,10 +38,10 @@ from cfs.core.root.records import (
     ScheduleRecord,
     TrashRecord,
 )
+from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.commands.explain import Explainer
 from cfs.fs.root.health.detector import Detector
 from cfs.fs.root.health.status import StatusBuilder
-from cfs.fs.root.member.view import ClusterView
 from cfs.fs.root.replica import RootReplica
 from tests.unit.fs.root.fakes import NOW_NS, FakeHost
 

@@ -15,8 +15,8 @@ from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Unavailable
 from cfs.core.levels import Newer
-from cfs.fs.root.member.directory import Membership, NodeDirectory
-from cfs.fs.root.member.view import ClusterView
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.view import ClusterView
 from tests.unit.fs.root.fakes import FakeCalls
 
 

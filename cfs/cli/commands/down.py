@@ -1,0 +1,83 @@
+"""`cfs down`: unmount and stop what `cfs up` started."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from cfs.cli.commands.umount import clear_dead
+from cfs.cli.location import STATE, MadeHere
+from cfs.cli.output.report import Json, report
+from cfs.cli.serving import noted
+from cfs.core.errors import CfsError, Refused
+from cfs.fs.gateway.fuse import user_table
+from cfs.fs.gateway.fuse.attachment import detach
+from cfs.fs.gateway.fuse.mount_table import KIND, mount_at
+from cfs.fs.node import processes
+from cfs.fs.node.configuration import FILE_NAME
+
+CLIENT_S = 60.0
+NODE_S = 15.0
+
+
+def down(
+    state: MadeHere = STATE,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Unmount, then stop every process of this cluster on this machine.
+
+    Fails when a mount could not store everything written to it.
+    """
+    names = sorted(p.parent.name for p in state.glob(f"*/{FILE_NAME}"))
+    closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
+    if not names and closed:
+        raise Refused(f"{state} holds a cluster of another user: use sudo")
+    clients = [n for n in names if n.startswith("client")]
+    nodes = [n for n in names if n not in clients]
+    # asked before: a mount that nobody uses ends when it is detached, and is to be told of as well
+    stopped = [name for name in clients if processes.running(state / name) is not None]
+    for name in stopped:
+        _detach(state / name)
+    _stop_all(state, clients, CLIENT_S)
+    for name in clients:
+        _clear(state / name)
+    failures = [f"{name}: {why}" for name in stopped if (why := processes.failure(state / name))]
+    for prefix in ("storage", "meta"):
+        stopped += _stop_all(state, [n for n in nodes if n.startswith(prefix)], NODE_S)
+    said = f"stopped {', '.join(stopped)}" if stopped else "nothing was running"
+    report("stopped", said, as_json=as_json, names=stopped)
+    if failures:
+        raise CfsError(f"not everything written to the mount may be stored: {'; '.join(failures)}")
+
+
+def _stop_all(state: Path, names: list[str], patience_s: float) -> list[str]:
+    """End processes, all at once; give the names of those that ran."""
+    with ThreadPoolExecutor(max(1, len(names))) as pool:
+        ran = pool.map(lambda name: processes.stop(state / name, patience_s=patience_s), names)
+        return [name for name, did in zip(names, ran, strict=True) if did]
+
+
+def _detach(client: Path) -> None:
+    """Unmount a client that nobody uses; under others' programs it ends with its process."""
+    point = _mountpoint(client)
+    if point is not None:
+        with contextlib.suppress(OSError, Refused):
+            detach(str(point))
+
+
+def _clear(client: Path) -> None:
+    """Take away what a client's process has left of its mount."""
+    point = _mountpoint(client)
+    if point is not None:
+        clear_dead(point)
+
+
+def _mountpoint(client: Path) -> Path | None:
+    """Give where a client is mounted, unless another mount has taken the place."""
+    point = noted(client)
+    there = None if point is None else mount_at(point)
+    if there is None or there.kind != KIND:
+        return None
+    return point if user_table.client_of(there.point) in (None, client.absolute()) else None

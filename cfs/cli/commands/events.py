@@ -1,0 +1,51 @@
+"""`cfs admin events`: what happened to the cluster."""
+
+from __future__ import annotations
+
+import json
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cfs.cli.ask import until_interrupted
+from cfs.cli.commands.jobs import ADMIN, Directory, ask_admin
+from cfs.cli.output.report import Events
+from cfs.cli.output.screen import one_line
+from cfs.core.api import admin
+from cfs.core.errors import DeadlineExceeded, Retryable
+
+WATCH_S = 1.0
+
+
+def events(
+    directory: Directory = ADMIN,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="How many at most.")] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until ^C.")] = False,  # noqa: FBT002
+    as_json: Events = False,  # noqa: FBT002
+) -> None:
+    """Show what happened: nodes that came and went, leaders, joins, jobs, findings, settings."""
+    answer = ask_admin(directory, admin.EventList(limit=limit))
+    with until_interrupted():
+        _show(directory, answer, follow=follow, as_json=as_json)
+
+
+def _show(directory: Path, answer: admin.Events, *, follow: bool, as_json: bool) -> None:
+    while True:
+        for event in answer.events:
+            typer.echo(json.dumps(admin.plain(event)) if as_json else _line(event))
+        if not follow:
+            return
+        last = answer.events[-1].number if answer.events else answer.last
+        time.sleep(WATCH_S)
+        try:
+            answer = ask_admin(directory, admin.EventList(after=last, limit=1000))
+        except (Retryable, DeadlineExceeded):
+            answer = admin.Events(events=(), last=last)
+
+
+def _line(event: admin.EventRow) -> str:
+    at = datetime.fromtimestamp(event.at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
+    return f"{at}  {event.kind:<12}{one_line(event.text)}"

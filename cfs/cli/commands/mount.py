@@ -1,0 +1,326 @@
+"""`cfs mount`: mount the file system."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import math
+import os
+import stat
+import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import trio
+import typer
+
+from cfs.cli import mount_options
+from cfs.cli.commands.umount import ANSWER_S, answer_of, clear_dead, is_gone
+from cfs.cli.location import Client, mount_of
+from cfs.cli.metrics_option import Metrics
+from cfs.cli.mount_options import Startup, View
+from cfs.cli.output.report import Json, report
+from cfs.cli.s3_beside import Beside
+from cfs.cli.serving import announce, serve_to_the_end
+from cfs.core.api.cluster import Role
+from cfs.core.api.root import GetVolumeKeys
+from cfs.core.errors import DeadlineExceeded, FsError, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
+from cfs.fs.client.handover import Handed
+from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, others_allowed
+from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
+from cfs.fs.gateway.fuse.kernel.door import Door, Taken, take
+from cfs.fs.gateway.fuse.kernel.measured import Meter
+from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
+from cfs.fs.gateway.fuse.seal import seal
+from cfs.fs.gateway.unstored import PROBE_S, Desk
+from cfs.fs.metrics import clients
+from cfs.fs.node import processes
+from cfs.fs.node.client_node import ClientNode
+from cfs.fs.node.process import configuration_of, run_until_signal
+
+__all__ = ["View", "check_options", "mount", "start"]
+
+MOUNT_S = 60.0
+HINT_S = 5.0
+"""After this time a terminal is told why `cfs mount` has not returned."""
+LET_GO_S = 200.0
+"""What a daemon may take to give its mount, and with it the address of its metrics, to the next."""
+BINDINGS = ("kernel", "pyfuse3")
+
+
+def mount(
+    mountpoint: Annotated[Path, typer.Argument(help="An empty directory.", parser=Path)],
+    directory: Client,
+    read_only: Annotated[  # noqa: FBT002
+        bool, typer.Option("--read-only", help="Refuse changes; a reader's mount always does.")
+    ] = False,
+    root_squash: Annotated[  # noqa: FBT002
+        bool, typer.Option("--root-squash", help="Root has nobody's rights here (user 65534).")
+    ] = False,
+    noatime: Annotated[  # noqa: FBT002
+        bool, typer.Option("--noatime", help="Reading moves no access time; else relatime.")
+    ] = False,
+    suid: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--suid", help="Let programs here run as their owner; root of any client can."
+        ),
+    ] = False,
+    dev: Annotated[  # noqa: FBT002
+        bool, typer.Option("--dev", help="Let device files here be devices; likewise.")
+    ] = False,
+    subdir: Annotated[
+        str,
+        typer.Option(
+            "--subdir",
+            help="Mount only this directory, a path from the root: a view, not a boundary.",
+        ),
+    ] = "",
+    exclusive: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--exclusive", help="Only while nobody else mounts: the kernel writes back by itself."
+        ),
+    ] = False,
+    binding: Annotated[
+        str, typer.Option("--binding", help="kernel or pyfuse3; else as configured.")
+    ] = "",
+    foreground: Annotated[  # noqa: FBT002
+        bool, typer.Option("--foreground", help="Stay; systemd wants that.")
+    ] = False,
+    take_over: Annotated[  # noqa: FBT002
+        bool, typer.Option("--take-over", help="Take a live mount over; see cfs remount.")
+    ] = False,
+    metrics: Metrics = "",
+    as_json: Json = False,  # noqa: FBT002
+    wait: Annotated[
+        str,
+        typer.Option(
+            "--wait", help="How long to wait for a cluster that does not answer yet; else 60 s."
+        ),
+    ] = "",
+) -> None:
+    """Mount the file system; returns when it is usable. It takes the place of a dead mount.
+
+    Another user than root mounts for himself alone, unless /etc/fuse.conf says user_allow_other.
+    """
+    if not take_over:
+        _check(mountpoint)
+    view = View(
+        read_only=read_only, root_squash=root_squash, noatime=noatime, suid=suid, dev=dev,
+        subdir=subdir, exclusive=exclusive,
+    )  # fmt: skip
+    check_options(view, binding)
+    startup = _startup(wait, take_over=take_over)
+    if take_over and (not foreground or binding == "pyfuse3"):
+        raise Refused("--take-over needs --foreground and the kernel binding; use cfs remount")
+    if foreground:
+        _serve(directory, mountpoint, view, binding, startup, take_over=take_over, metrics=metrics)
+    else:
+        start(mountpoint, directory, view, binding=binding, metrics=metrics, startup=startup)
+        said = f"mounted {mountpoint}; 'cfs umount {mountpoint}' unmounts"
+        if not others_allowed():
+            said += "\nonly you can use it: /etc/fuse.conf does not say user_allow_other"
+        report("mounted", said, as_json=as_json, mountpoint=mountpoint, directory=directory)
+
+
+def check_options(view: View, binding: str) -> None:
+    """Raise Refused for options that cannot be applied together, or by this user."""
+    if binding and binding not in BINDINGS:
+        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
+    if view.exclusive and binding == "pyfuse3":
+        raise Refused("--exclusive needs the kernel binding; leave --binding away")
+    if (view.suid or view.dev) and os.geteuid():
+        raise Refused("only root mounts with --suid or --dev; leave them away")
+
+
+def _startup(wait: str, *, take_over: bool) -> Startup:
+    if take_over:
+        if wait:
+            raise Refused("--take-over does not wait for the cluster; leave --wait away")
+        return Startup(wait_s=0)
+    startup = mount_options.startup_from_environment()
+    if wait:
+        return msgspec.structs.replace(startup, wait_s=mount_options.parse_wait(wait))
+    return startup
+
+
+def _check(mountpoint: Path) -> None:
+    if is_gone(mountpoint):
+        return
+    there = mount_at(mountpoint)
+    if there is not None:
+        raise Refused(f"{mountpoint} is a mount point already; choose another directory")
+    if not mountpoint.is_dir():
+        raise Refused(f"{mountpoint} is not a directory; make it first")
+    try:
+        empty = not any(mountpoint.iterdir())
+    except PermissionError as error:
+        raise Refused(f"{mountpoint} is not yours to mount on; choose another directory") from error
+    if not empty:
+        raise Refused(f"{mountpoint} is not empty; choose an empty directory")
+
+
+def start(
+    mountpoint: Path, directory: Path, view: View, *, binding: str = "", metrics: str = "",
+    startup: Startup | None = None,
+) -> None:  # fmt: skip
+    """Mount in the background; the mount is usable on return. Raises Refused, ProcessError."""
+    _check(mountpoint)
+    configuration_of(directory)
+    point = resolved(mountpoint)
+    words = ["mount", "--foreground", "--dir", str(directory.absolute())]
+    words += view.words()
+    if binding:
+        words += ["--binding", binding]
+    if metrics:
+        words += ["--metrics", metrics]
+    words.append(point)
+    output = directory / "log" / "mount.log"
+    upon_dead = device_of(point) is not None
+    startup = startup or Startup()
+    environment = {mount_options.VARIABLE: startup.encode()}
+    pid = processes.start(words, directory, output, environment=environment)
+    deadline = time.monotonic() + startup.wait_s + MOUNT_S
+    hint_at = time.monotonic() + HINT_S if os.isatty(2) else math.inf
+    while device_of(point) is None or answer_of(Path(point), ANSWER_S) != 0:
+        if processes.running(directory) != pid:
+            if not upon_dead:
+                clear_dead(mountpoint)
+            raise processes.ProcessError(
+                f"mounting {mountpoint} failed: {processes.last_line(output)}"
+            )
+        if time.monotonic() > deadline:
+            processes.stop(directory, patience_s=2)
+            if not upon_dead:
+                clear_dead(mountpoint)
+            raise processes.ProcessError(f"{mountpoint} was not mounted in time; see {output}")
+        if time.monotonic() > hint_at:
+            typer.echo(f"waiting up to {startup.wait_s} s for the cluster; see {output}", err=True)
+            hint_at = math.inf
+        time.sleep(0.05)
+
+
+def _serve(
+    directory: Path, mountpoint: Path, view: View, binding: str, startup: Startup,
+    *, take_over: bool, metrics: str,
+) -> None:  # fmt: skip
+    configuration = configuration_of(directory)
+    metrics = metrics or configuration.metrics.listen
+    meter = Meter()
+    serve_mount = _serving(
+        binding or configuration.client.binding, directory, meter if metrics else None
+    )
+    point = resolved(mountpoint)
+    taken: list[Taken] = []
+
+    async def adopt() -> Handed:
+        taken.append(await take(directory))
+        processes.claim(directory)
+        return taken[0].state.files
+
+    async def run(nursery: trio.Nursery) -> None:
+        # inside another CFS mount the attribute would hold for every machine
+        if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
+            seal(point)
+        node = ClientNode(directory)
+        node.process.metrics = metrics
+        await node.observe(
+            nursery, functools.partial(clients.mount, meter=meter),
+            patience_s=LET_GO_S if take_over else 0,
+        )  # fmt: skip
+        reader = node.process.member.role == Role.READER
+        if reader and view.exclusive:
+            raise Refused(
+                "this client may only read, so it cannot have the file system alone; leave "
+                "--exclusive away"
+            )
+        files = await node.start(
+            nursery, adopt if take_over else None, exclusive=view.exclusive, wait_s=startup.wait_s
+        )
+        if taken:
+            root = taken[0].state.root
+        else:
+            root = await _root_of(files, view.subdir) if view.subdir else ROOT_INO
+        subdir = view.subdir.strip("/")
+        options = MountOptions(
+            allow_other=others_allowed(),
+            read_only=view.read_only or reader,
+            name=f"cfs:{node.process.view.map.name}" + (f"/{subdir}" if subdir else ""),
+            root=root,
+            root_squash=view.root_squash,
+            noatime=view.noatime,
+            suid=view.suid,
+            dev=view.dev,
+            exclusive=view.exclusive,
+            kernel_flags=startup.kernel_flags(),
+        )
+        files.client.access_times.kept = not (options.read_only or options.noatime)
+        desk = Desk(
+            directory, files.client, root, probe=functools.partial(_probe, node),
+            give_up=nursery.cancel_scope.cancel,
+        )  # fmt: skip
+        await nursery.start(desk.run)
+        serve: Callable[..., Awaitable[None]] = functools.partial(
+            serve_mount, files, point, options=options
+        )
+        if taken:
+            serve = functools.partial(serve, taken=taken[0])
+        tell = functools.partial(announce, directory, point, options.name)
+        beside = Beside(node, directory)
+        if not options.read_only and not options.exclusive:
+            nursery.start_soon(beside.run)
+        await serve_to_the_end(serve, tell, nursery.cancel_scope.cancel)
+        await beside.stop()
+        nursery.cancel_scope.cancel()
+
+    run_until_signal(directory, run, name="client", claim=not take_over)
+
+
+async def _probe(node: ClientNode) -> None:
+    """Raise why the cluster does not serve this client, if so."""
+    try:
+        ask = node.process.leader.ask
+        await ask("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
+    except DeadlineExceeded as error:
+        said = str(error).removeprefix("root.keys: ")
+        raise DeadlineExceeded(said, **error.detail) from error
+
+
+def _door(directory: Path) -> Door:
+    """Give the way out of this process for its mount."""
+
+    def leave(begin: Callable[[], None]) -> None:
+        (directory / processes.PID_FILE).unlink(missing_ok=True)
+        begin()
+        os._exit(0)
+
+    return Door(directory, leave)
+
+
+async def _root_of(files: Files, path: str) -> int:
+    """Give the inode of a directory by its path. Raises Refused."""
+    try:
+        attr = await files.walk(path)
+    except FsError as error:
+        raise Refused(
+            f"--subdir {path}: {os.strerror(error.errno)}; make it on a mount of the whole first"
+        ) from error
+    if not stat.S_ISDIR(attr.mode):
+        raise Refused(f"--subdir {path} is not a directory; choose one")
+    return attr.ino
+
+
+def _serving(binding: str, directory: Path, meter: Meter | None) -> Callable[..., Awaitable[None]]:
+    """Give what serves a mount; only the binding in use is imported."""
+    if binding not in BINDINGS:
+        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
+    if binding == "kernel":
+        return functools.partial(kernel_mount.serve_mount, door=_door(directory), meter=meter)
+    module = importlib.import_module("cfs.fs.gateway.fuse.libfuse.mount")
+    served: Callable[..., Awaitable[None]] = module.serve_mount
+    return served

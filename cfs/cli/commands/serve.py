@@ -1,0 +1,143 @@
+"""`cfs serve ROLE`: run a node in the foreground until SIGTERM. It imports its own role only."""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from ipaddress import ip_network
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import trio
+import typer
+
+from cfs.cli.metrics_option import Metrics
+from cfs.core.api.cluster import Role
+from cfs.core.errors import Malformed, Refused
+from cfs.fs.disk.advice import one_line
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.node import processes
+from cfs.fs.node.malloc import METADATA
+from cfs.fs.node.process import run_until_signal
+from cfs.fs.node.quantity import ConfigurationError, address_of, host_of
+
+if TYPE_CHECKING:
+    from cfs.fs.gateway.https import FileCertificate
+    from cfs.fs.node.meta_node import MetaNode
+    from cfs.fs.node.storage_node import StorageNode
+
+app = typer.Typer(help="Run a node in the foreground.", no_args_is_help=True)
+
+Directory = Annotated[Path, typer.Option("--dir", help="The node's directory.")]
+
+
+@app.command()
+def meta(directory: Directory, metrics: Metrics = "") -> None:
+    """Serve as a metadata node."""
+    _require(directory, "meta")
+    kind: type[MetaNode] = importlib.import_module("cfs.fs.node.meta_node").MetaNode
+    served: list[MetaNode] = []
+
+    async def run(nursery: trio.Nursery) -> None:
+        node = kind(directory)
+        node.process.metrics = metrics or node.process.metrics
+        served.append(node)
+        await node.run(nursery)
+
+    async def hand_over() -> None:
+        for node in served:
+            await node.office.hand_over()
+
+    with _told_plainly(directory):
+        run_until_signal(directory, run, name="meta", before_stop=hand_over, memory=METADATA)
+
+
+@app.command()
+def storage(directory: Directory, metrics: Metrics = "") -> None:
+    """Serve as a storage node."""
+    _require(directory, "storage")
+    kind: type[StorageNode] = importlib.import_module("cfs.fs.node.storage_node").StorageNode
+
+    async def run(nursery: trio.Nursery) -> None:
+        node = kind(directory)
+        node.process.metrics = metrics or node.process.metrics
+        await node.run(nursery)
+
+    with _told_plainly(directory):
+        run_until_signal(directory, run, name="storage")
+
+
+@app.command()
+def gateway(
+    directory: Directory,
+    s3: Annotated[str, typer.Option("--s3", help="Serve S3 at HOST:PORT; :PORT is every address.")],
+    certificate: Annotated[
+        Path | None, typer.Option(help="PEM file: speak https; with its key, or see --key.")
+    ] = None,
+    key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
+    https: Annotated[  # noqa: FBT002
+        bool, typer.Option("--https", help="Speak https by a certificate of the cluster's.")
+    ] = False,
+    domain: Annotated[
+        list[str] | None,
+        typer.Option(help="A name of this address: buckets are also BUCKET.NAME; repeatable."),
+    ] = None,
+    trusted_proxy: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Address or network of a load balancer whose X-Forwarded-For and "
+            "X-Forwarded-Proto headers count; repeatable."
+        ),
+    ] = None,
+    metrics: Metrics = "",
+) -> None:
+    """Serve files to programs that speak S3."""
+    _require(directory, "gateway", "client")
+    if https and certificate is not None:
+        raise ConfigurationError("--https is for the cluster's certificate; leave it out")
+    host, port = address_of(s3)
+    domains = tuple(host_of(name).removeprefix("*.").rstrip(".") for name in domain or ())
+    try:
+        proxies = tuple(ip_network(text, strict=False) for text in trusted_proxy or ())
+    except ValueError as error:
+        raise ConfigurationError(f"--trusted-proxy: {error}; write 10.0.0.0/24") from None
+    tls = None if certificate is None else _read(certificate, key).context
+    node = importlib.import_module("cfs.fs.node.gateway_node")
+    place = node.Place(host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies)
+
+    async def run(nursery: trio.Nursery) -> None:
+        await node.serve(nursery, directory, place, metrics)
+
+    with _told_plainly(directory):
+        run_until_signal(directory, run, name="gateway")
+
+
+def _read(certificate: Path, key: Path | None) -> FileCertificate:
+    kind: type[FileCertificate] = importlib.import_module("cfs.fs.gateway.https").FileCertificate
+    try:
+        return kind(certificate, key)
+    except Malformed as error:
+        raise ConfigurationError(str(error)) from None
+
+
+def _require(directory: Path, *roles: str) -> None:
+    member = NodeDirectory(directory).membership()
+    if member.role not in roles:
+        serving = member.role in (Role.META, Role.STORAGE, Role.GATEWAY)
+        what = f"cfs serve {member.role}" if serving else "cfs mount"
+        raise Refused(
+            f"{directory} belongs to a {member.role} node, not to a {roles[0]} node; use '{what}'"
+        )
+
+
+@contextmanager
+def _told_plainly(directory: Path) -> Iterator[None]:
+    """Make what a disk or its owner keeps a node from one line: no fault of the program."""
+    try:
+        yield
+    except (OSError, BaseExceptionGroup) as error:
+        said = one_line(error)
+        if not said:
+            raise
+        raise processes.ProcessError(f"the node in {directory} cannot run ({said})") from None

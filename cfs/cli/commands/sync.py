@@ -1,0 +1,49 @@
+"""`cfs sync`: return when everything done so far is durable."""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cfs.cli.asked_mount import asked_mount
+from cfs.cli.location import Beside
+from cfs.cli.output.report import Json, report
+from cfs.core.errors import Refused
+
+
+def sync(
+    path: Annotated[
+        Path, typer.Argument(help="A directory: its whole mount. A file: that.", parser=Path)
+    ],
+    as_json: Json = False,  # noqa: FBT002
+    _cluster: Beside = None,
+) -> None:
+    """Make everything durable that was done through a mount, or to one file.
+
+    sync(1) and syncfs(2) cannot: the kernel does not pass them on to FUSE.
+    """
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    except OSError as error:
+        if error.errno == errno.ENOTCONN:
+            raise Refused(
+                f"{path} is not on a mount of CFS that works: its process has ended; "
+                "mount it again with 'cfs mount'"
+            ) from error
+        raise Refused(f"{path}: {os.strerror(error.errno or 0)}") from error
+    try:
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            os.fsync(descriptor)
+        else:
+            with asked_mount(path) as mount:
+                mount.sync()
+    except OSError as error:
+        raise Refused(f"{path} could not be made durable: {error.strerror}; see its log") from error
+    finally:
+        os.close(descriptor)
+    report("synced", "", as_json=as_json, path=path)

@@ -1,0 +1,154 @@
+"""`cfs install-system-files`: what a system looks for outside of Python, put where it looks.
+
+    PREFIX/bin/cfs                                the program, for units, `mount` and every shell
+    PREFIX/lib/systemd/system/cfs-*.service       units: systemd.unit(5)
+    PREFIX/lib/sysusers.d/cfs.conf                the user that serves nodes: sysusers.d(5)
+    /sbin/{,u}mount.cfs, {,u}mount.fuse.cfs       helpers: mount(8), umount(8) look nowhere else
+    PREFIX/share/man/man1, man7                   manual pages
+    PREFIX/share/bash-completion, zsh, fish       completion
+    PREFIX/share/doc/cfs                          the pages of docs/, and examples
+    PREFIX/share/cfs/prometheus-rules.yml         alert rules
+    PREFIX/share/cfs/installed                    the list of them all, one path a line
+
+PREFIX is `/usr/local`. The files come with the package (`cfs/cli/system`, where links lead to their
+sources). Installing again replaces them and takes away what is no longer part; `--remove` takes all
+away. A program of the same name that is another's stays, and is named.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cfs.cli.output.report import Json, report
+from cfs.cli.output.screen import one_line, typed
+from cfs.core.errors import Refused
+
+PREFIX = Path("usr/local")
+HELPERS = Path("sbin")
+HELPER_LINKS = ("mount.fuse.cfs", "umount.cfs", "umount.fuse.cfs")
+INSTALLED = PREFIX / "share/cfs/installed"
+SOURCES = Path(__file__).parent / "system"
+PROGRAM = PREFIX / "bin/cfs"
+PAGES = PREFIX / "share/doc/cfs"
+SYSTEMD = Path("/run/systemd/system")
+USERS = PREFIX / "lib/sysusers.d/cfs.conf"
+COMPLETIONS = {
+    "bash": PREFIX / "share/bash-completion/completions/cfs",
+    "zsh": PREFIX / "share/zsh/site-functions/_cfs",
+    "fish": PREFIX / "share/fish/vendor_completions.d/cfs.fish",
+}
+
+
+def install_system_files(
+    remove: Annotated[bool, typer.Option("--remove", help="Take them away again.")] = False,  # noqa: FBT002
+    root: Annotated[
+        Path, typer.Option(help="Install below this directory, as makers of packages do.")
+    ] = Path("/"),
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Put units, mount helpers, manual pages and completion where the system looks for them."""
+    before = installed(root)
+    if remove:
+        _take_away(root, before)
+        (root / INSTALLED).unlink(missing_ok=True)
+        said = f"took {len(before)} files away" if before else "nothing was installed"
+        report("removed", said, as_json=as_json, files=[root / path for path in before])
+    else:
+        made = _install(root, before)
+        said = f"installed {len(made)} files, listed in {one_line(root / INSTALLED)}"
+        report("installed", said, as_json=as_json, files=[root / path for path in made])
+    if root == Path("/") and SYSTEMD.exists():
+        if not remove:
+            subprocess.run(["systemd-sysusers", f"/{USERS}"], check=False)  # noqa: S603, S607
+        subprocess.run(["systemctl", "daemon-reload"], check=False)  # noqa: S607 - as root's PATH
+
+
+def _install(root: Path, before: list[Path]) -> list[Path]:
+    """Install everything; what is listed first is found again, should this be interrupted."""
+    program = _program()
+    new = list(files(program))
+    links = {HELPERS / name: Path("mount.cfs") for name in HELPER_LINKS}
+    if program != root / PROGRAM:
+        links[PROGRAM] = program
+        _refuse_others(root / PROGRAM, PROGRAM in before)
+    made = [*links, *(path for path, _, _ in new)]
+    _list(root, [*made, *(path for path in before if path not in made)])
+    for path, content, mode in new:
+        _write(root / path, content, mode)
+    for path, target in links.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).unlink(missing_ok=True)
+        (root / path).symlink_to(target)
+    _take_away(root, [path for path in before if path not in made])
+    _list(root, made)
+    return made
+
+
+def _refuse_others(link: Path, ours: bool) -> None:  # noqa: FBT001 - of this installation
+    if os.path.lexists(link) and not link.is_symlink() and not ours:
+        raise Refused(f"{link} is there and not of this installation; see 'ls -l {typed(link)}'")
+
+
+def _take_away(root: Path, paths: list[Path]) -> None:
+    for path in paths:
+        (root / path).unlink(missing_ok=True)
+
+
+def _list(root: Path, paths: list[Path]) -> None:
+    _write(root / INSTALLED, "".join(f"{path}\n" for path in paths).encode(), 0o644)
+
+
+def installed(root: Path) -> list[Path]:
+    """List what is installed, relative to `root`."""
+    try:
+        return [Path(line) for line in (root / INSTALLED).read_text().splitlines()]
+    except FileNotFoundError:
+        return []
+
+
+def files(program: Path) -> Iterator[tuple[Path, bytes, int]]:
+    """Yield where each file goes, relative to the root, its content and mode."""
+    for helper in sorted((SOURCES / "packaging").glob("*mount.cfs")):
+        yield HELPERS / helper.name, helper.read_bytes(), 0o755
+    for unit in sorted((SOURCES / "packaging/systemd").glob("cfs-*")):
+        yield PREFIX / "lib/systemd/system" / unit.name, unit.read_bytes(), 0o644
+    yield USERS, (SOURCES / "packaging/systemd/cfs.conf").read_bytes(), 0o644
+    for rules in sorted((SOURCES / "packaging/prometheus").glob("*.yml")):
+        yield PREFIX / "share/cfs" / rules.name, rules.read_bytes(), 0o644
+    for page in sorted((SOURCES / "man").glob("cfs*.?")):
+        yield PREFIX / f"share/man/man{page.suffix[1:]}" / page.name, page.read_bytes(), 0o644
+    for page in sorted((SOURCES / "docs").glob("**/*.md")):
+        yield PAGES / page.relative_to(SOURCES / "docs"), page.read_bytes(), 0o644
+    for example in sorted((SOURCES / "examples").glob("*.py")):
+        yield PAGES / example.name, example.read_bytes(), 0o644
+    for shell, path in COMPLETIONS.items():
+        made = subprocess.run(  # noqa: S603 - this program
+            [program], env={**os.environ, "_CFS_COMPLETE": f"source_{shell}"}, check=True,
+            capture_output=True,
+        )  # fmt: skip
+        yield path, made.stdout, 0o644
+
+
+def _program() -> Path:
+    """Give the `cfs` that runs, whatever link it was called by. Raises Refused."""
+    for found in (Path(sys.argv[0]), Path(sysconfig.get_path("scripts"), "cfs")):
+        if found.name == "cfs" and found.is_file():
+            return found.resolve()
+    raise Refused("this is not the installed program; install the package, then run its 'cfs'")
+
+
+def _write(path: Path, content: bytes, mode: int) -> None:
+    """Replace a file as a whole, also one that is running."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    new = path.with_name(f".{path.name}.new")
+    new.write_bytes(content)
+    new.chmod(mode)
+    new.replace(path)

@@ -1,0 +1,66 @@
+"""How far a command is that does its work itself, shown as jobs are: bar, rate, estimate."""
+
+from __future__ import annotations
+
+import time
+from types import TracebackType
+from typing import Self
+
+from cfs.cli.commands.jobs import Bar, print_event
+from cfs.core.api.admin import Job
+
+EVERY_S = 0.5
+_TOLD = (
+    "id", "kind", "state", "done", "total", "unit", "findings", "message", "last_error", "speed",
+    "eta_s",
+)  # fmt: skip
+"""What programs are told of a job that is none of the cluster's."""
+
+
+class Meter:
+    """Counts, and shows now and then; ends with the `with` it is used in."""
+
+    def __init__(self, kind: str, *, unit: str, total: int = 0, as_json: bool = False) -> None:
+        """`total` 0: not known."""
+        self._kind, self._unit, self._total = kind, unit, total
+        self.done = 0
+        """What is counted as done."""
+        self._message = ""
+        self._bar = None if as_json else Bar(stderr=True)
+        self._began = self._shown = time.monotonic()
+
+    def __enter__(self) -> Self:
+        self._tell("running")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:  # fmt: skip
+        self._message = ""
+        self._tell("done" if error is None else "failed")
+        if self._bar is not None:
+            self._bar.stop()
+
+    def advance(self, count: int, message: str = "") -> None:
+        """Count work as done; `message`: what it is."""
+        self.done += count
+        self._message = message or self._message
+        now = time.monotonic()
+        if now - self._shown >= EVERY_S:
+            self._shown = now
+            self._tell("running")
+
+    def _tell(self, state: str) -> None:
+        speed = self.done / max(0.001, time.monotonic() - self._began)
+        left = max(0, self._total - self.done)
+        job = Job(
+            id=0, kind=self._kind, state=state, done=self.done, total=self._total, unit=self._unit,
+            speed=round(speed, 1), eta_s=round(left / speed) if speed and self._total else None,
+            rate=0, findings=0, message=self._message, last_error="", started_by="", started_ms=0,
+            updated_ms=0, result={},
+        )  # fmt: skip
+        if self._bar is not None:
+            self._bar(job)
+        else:
+            print_event(job, _TOLD)

@@ -1,0 +1,47 @@
+"""A directory as a place for backups."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cfs.core.errors import NotFound, Unavailable
+from cfs.fs.backup.port import check_size
+from cfs.fs.disk.whole import write_whole
+
+
+class Directory:
+    """See `port.Objects`; files are readable by their owner alone."""
+
+    def __init__(self, path: Path) -> None:
+        self.place = str(path)
+        self.proxy = ""
+        self._path = path
+
+    def put(self, name: str, data: bytes) -> None:
+        """See `Objects.put`."""
+        path = self._path / name
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            write_whole(path, data, mode=0o600)
+        except OSError as error:
+            raise Unavailable(f"{path} cannot be written: {error.strerror}") from error
+
+    def get(self, name: str) -> bytes:
+        """See `Objects.get`."""
+        path = self._path / name
+        try:
+            check_size(str(path), path.stat().st_size)
+            return path.read_bytes()
+        except FileNotFoundError as error:
+            raise NotFound(f"{path} is not there") from error
+        except OSError as error:
+            raise Unavailable(f"{path} cannot be read: {error.strerror}") from error
+
+    def has(self, name: str) -> bool:
+        """See `Objects.has`."""
+        return (self._path / name).exists()
+
+    def names(self, folder: str) -> list[str]:
+        """See `Objects.names`."""
+        found = (self._path / folder).glob("*")
+        return sorted(f"{folder}/{path.name}" for path in found if path.suffix != ".new")

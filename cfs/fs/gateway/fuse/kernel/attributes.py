@@ -1,0 +1,303 @@
+"""Handlers of attributes, extended attributes and the figures of the file system.
+
+The kernel leaves to us to take set-user-id, set-group-id and file capabilities away from a file
+that is written, truncated or given to somebody else (HANDLE_KILLPRIV_V2): it would otherwise ask
+for `security.capability` before every write. Write and truncate tell whether the caller may keep
+the two bits; a change of owner never may. A SETATTR of nothing is a change to the owner it has.
+
+Access lists are extended attributes to the kernel, which keeps them as long as the attributes.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import stat
+from struct import Struct
+from typing import TypedDict
+
+import trio
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.meta import access
+from cfs.fs.gateway.fuse.invalidate import PAGE
+from cfs.fs.gateway.fuse.kernel import message
+from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
+from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, done
+from cfs.fs.gateway.fuse.permissions import Origin
+
+BLOCK = 4096
+NAME_BYTES_MAX = 255
+_NS = 1_000_000_000
+_SETTABLE = (
+    Fattr.MODE | Fattr.UID | Fattr.GID | Fattr.SIZE | Fattr.ATIME | Fattr.MTIME
+    | Fattr.ATIME_NOW | Fattr.MTIME_NOW
+)  # fmt: skip
+_OWNER = int(Fattr.UID | Fattr.GID)
+_SIZE, _MODE, _UID, _GID = int(Fattr.SIZE), int(Fattr.MODE), int(Fattr.UID), int(Fattr.GID)
+_ATIME, _MTIME = int(Fattr.ATIME), int(Fattr.MTIME)
+_ATIME_NOW, _MTIME_NOW = int(Fattr.ATIME_NOW), int(Fattr.MTIME_NOW)
+_FH, _KILL = int(Fattr.FH), int(Fattr.KILL_SUIDGID)
+_SET_IDS = stat.S_ISUID | stat.S_ISGID
+_SETXATTR_EXT = Struct("=I4x")
+
+
+class _Values(TypedDict):
+    """The values of a SETATTR other than the size, as `Files.setattr` takes them."""
+
+    mode: int | None
+    uid: int | None
+    gid: int | None
+    atime_ns: int | None
+    mtime_ns: int | None
+    now: bool
+
+
+class Attributes(Handlers):
+    """Attribute handlers."""
+
+    extended_setxattr = False
+    """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
+
+    def getattr(self, request: Request) -> Answer:
+        """GETATTR."""
+        ino = request.node
+        if not self.invalidator.pending(ino):
+            attr = self.files.try_getattr(ino)
+            if attr is not None and not self.invalidator.hides(ino, attr.size):
+                self.inodes.shown(attr)
+                return message.attributes(attr, self.files.trust_left_s(ino))
+        flags, _, fh = request.fields
+        return self._getattr(ino, fh if flags & GETATTR_FH else None)
+
+    async def _getattr(self, ino: int, fh: int | None) -> bytes:
+        began, dropped = trio.current_time(), self.invalidator.pending(ino)
+        attr = await self._settled(ino)
+        dropped = dropped or self.invalidator.hides(ino, attr.size)
+        await self.invalidator.grown(ino, attr.size)
+        doubtful = dropped or self.replies.overtaken(ino, began)
+        if fh is not None and stat.S_ISREG(attr.mode) and doubtful:
+            await self._lengthen(ino, fh, attr.size)
+        return self.attributes(attr)
+
+    async def _settled(self, ino: int) -> Attr:
+        """Give attributes once the kernel has no pages of before them."""
+        if self.invalidator.pending(ino):
+            await self.invalidator.settled(ino)
+        return await self.files.getattr(ino)
+
+    async def _lengthen(self, ino: int, fh: int, size: int) -> None:
+        """Have the kernel know how long a file is, where it will not believe the answer.
+
+        It leaves attributes out of account that it asked for before pages were dropped or others
+        were taken in, and a read(2) that asked would end where the file ended before. The last
+        page, given to it, says the size too.
+        """
+        start = max(0, size - 1) // PAGE * PAGE
+        data = await self.files.read(fh, start, size - start)
+        if len(data) == size - start and not self.inodes.writes_back:
+            if self.files.lease_epoch(ino) is None:
+                self.inodes.tainted.add(ino)
+            await self.invalidator.store(ino, start, data)
+
+    def statx(self, request: Request) -> Answer:
+        """STATX: what GETATTR gives, and the time of birth."""
+        return self._statx(request.node)
+
+    async def _statx(self, ino: int) -> bytes:
+        attr = await self._settled(ino)
+        await self.invalidator.grown(ino, attr.size)
+        self.inodes.shown(attr)
+        return message.statx(attr, self.attr_s(ino))
+
+    def setattr(self, request: Request) -> Answer:
+        """SETATTR."""
+        ino, valid = request.node, request.fields[0]
+        values = self._values(request.fields)
+        plain = valid & _SETTABLE and not valid & _SIZE
+        if valid & _OWNER:  # which takes privileges away, where there are any
+            plain = plain and not valid & _MODE and not self.privileged(ino, ids=True)
+        if plain and self.permissions.is_decided(ino, values["mode"]):
+            changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
+            if changed is not None:
+                return self.told(
+                    changed, functools.partial(self.attributes, changed, set_here=True)
+                )
+        return self._setattr(request, values)
+
+    def _values(self, fields: tuple[int, ...]) -> _Values:
+        valid, _, _, _, _, atime, mtime, _, atime_ns, mtime_ns, _, mode, _, uid, gid, _ = fields
+        now = self.files.client.clock.time_ns()
+        return {
+            "mode": stat.S_IMODE(mode) if valid & _MODE else None,
+            "uid": uid if valid & _UID else None,
+            "gid": gid if valid & _GID else None,
+            "atime_ns": _stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
+            "mtime_ns": _stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
+            "now": _of_now(valid),
+        }
+
+    async def _setattr(self, request: Request, values: _Values) -> bytes:
+        ino, (valid, _, fh, size, *_) = request.node, request.fields
+        permissions = self.permissions
+        if self.inodes.writes_back and valid & _SETTABLE == _MTIME:
+            # the kernel stores the time of earlier writes; a refusal would fail close and fsync
+            attr = await self.files.getattr(ino)
+            if attr.protection is not None and stat.S_ISREG(attr.mode):
+                return self.attributes(attr)
+        squash = permissions.callers.squash
+        owner = bool(valid & _OWNER or not valid & _SETTABLE)
+        drop_ids = bool(owner or (valid & _SIZE and (valid & _KILL or squash)))
+
+        async def change(caller: Caller | None) -> Attr:
+            new_size = size if valid & _SIZE else None
+            return await self.files.setattr(
+                ino, **values, size=new_size, drop_ids=drop_ids, caller=caller
+            )
+
+        if drop_ids and not squash:
+            await permissions.drop_group_id(request, ino)
+        if valid & _SIZE:
+            opened = valid & _FH and self.files.handle(fh).writes  # and so decided then
+            changed = await change(None if opened else self.caller(request))
+        else:
+            changed = await permissions.as_owner(
+                request, ino, change, mode=values["mode"], uid=values["uid"], gid=values["gid"]
+            )
+        if valid & _SIZE:
+            await self.around.over(ino)
+            self.inodes.cut(ino, size)
+        if owner or valid & _SIZE:
+            await self._strip_capability(changed)
+        await self.invalidator.grown(ino, changed.size)
+        return self.attributes(changed, set_here=True)
+
+    # --- privileges
+
+    def privileged(self, ino: int, *, ids: bool) -> bool:
+        """Tell whether a write may have to take privileges away first; False is certain."""
+        node = self.files.client.inodes.get(ino)
+        if node is None or node.attr is None or node.xattr_names is None:
+            return True
+        return (ids and bool(node.attr.mode & _SET_IDS)) or access.CAPABILITY in node.xattr_names
+
+    async def strip(self, ino: int, writer: Origin | None = None) -> None:
+        """Take a file's capabilities away and, for an unprivileged `writer`, its set-id bits.
+
+        Set-group-id of what its group may not execute stays if the writer is in that group.
+        """
+        attr = await self.files.getattr(ino)
+        await self._strip_capability(attr)
+        if writer is not None and attr.mode & _SET_IDS and not stat.S_ISDIR(attr.mode):
+            await self.permissions.drop_group_id(writer, ino)
+            await self.files.setattr(ino, drop_ids=True)
+
+    async def _strip_capability(self, attr: Attr) -> None:
+        ino, name = attr.ino, access.CAPABILITY
+        if stat.S_ISDIR(attr.mode) or name not in await self.files.listxattr(ino):
+            return
+        try:
+            await self.files.removexattr(ino, name)
+        except FsError as error:
+            if error.errno != errno.ENODATA:
+                raise
+
+    # --- extended attributes
+
+    def getxattr(self, request: Request) -> Answer:
+        """GETXATTR: size 0 asks how long it is."""
+        size, ino, name = request.fields[0], request.node, request.names[0]
+        caller = self.caller(request)
+        value = self.files.try_getxattr(ino, name, caller=caller)
+        return self._getxattr(ino, name, size, caller) if value is None else _sized(value, size)
+
+    async def _getxattr(self, ino: int, name: bytes, size: int, caller: Caller | None) -> bytes:
+        return _sized(await self.files.getxattr(ino, name, caller=caller), size)
+
+    def listxattr(self, request: Request) -> Answer:
+        """LISTXATTR."""
+        names = self.files.try_listxattr(request.node)
+        return self._listxattr(request) if names is None else self._listed(request, names)
+
+    async def _listxattr(self, request: Request) -> bytes:
+        return self._listed(request, await self.files.listxattr(request.node))
+
+    def _listed(self, request: Request, names: frozenset[bytes]) -> bytes:
+        return _sized(_joined(self.permissions.visible(request, names)), request.fields[0])
+
+    def setxattr(self, request: Request) -> Answer:
+        """SETXATTR."""
+        (size, flags), name, data = request.fields, request.names[0], bytes(request.data)
+        drops = None
+        if self.extended_setxattr:
+            body = name + b"\0" + data
+            drops = bool(_SETXATTR_EXT.unpack_from(body)[0] & SETXATTR_ACL_KILL_SGID)
+            name, _, data = body[_SETXATTR_EXT.size :].partition(b"\0")
+        if size > len(data):
+            raise FsError(errno.EINVAL)
+        access.check_namespace(name)
+        ino, value = request.node, data[:size]
+
+        async def change(caller: Caller | None) -> None:
+            await self.files.setxattr(ino, name, value, flags, caller=caller)
+
+        return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
+
+    def removexattr(self, request: Request) -> Answer:
+        """REMOVEXATTR."""
+        ino, name = request.node, request.names[0]
+
+        async def change(caller: Caller | None) -> None:
+            await self.files.removexattr(ino, name, caller=caller)
+
+        return done(self.permissions.change_xattr(request, ino, name, change))
+
+    # --- the file system
+
+    def statfs(self, request: Request) -> Answer:
+        """STATFS."""
+        return self._statfs(request.node)
+
+    async def _statfs(self, node: int) -> bytes:
+        totals = await self.files.statfs(node)
+        return message.STATFS_OUT.pack(
+            totals.capacity // BLOCK, totals.free // BLOCK, totals.available // BLOCK,
+            totals.inodes_max, totals.inodes_max - totals.inodes,
+            BLOCK, NAME_BYTES_MAX, BLOCK, 0,
+        )  # fmt: skip
+
+    def syncfs(self, request: Request) -> Answer:
+        """SYNCFS: commit everything."""
+        del request
+        return self._syncfs()
+
+    async def _syncfs(self) -> bytes:
+        await self.files.sync()
+        return DONE
+
+
+def _stamp(valid: int, given: int, now: int, value: int, clock: int) -> int | None:
+    if valid & now:
+        return clock
+    return value if valid & given else None
+
+
+def _of_now(valid: int) -> bool:
+    """Tell whether every time that is given is the present one."""
+    times = valid & (_ATIME | _MTIME)
+    nows = (_ATIME if valid & _ATIME_NOW else 0) | (_MTIME if valid & _MTIME_NOW else 0)
+    return bool(times) and not times & ~nows
+
+
+def _sized(value: bytes, size: int) -> bytes:
+    if not size:
+        return message.GETXATTR_OUT.pack(len(value), 0)
+    if len(value) > size:
+        raise FsError(errno.ERANGE)
+    return value
+
+
+def _joined(names: frozenset[bytes]) -> bytes:
+    return b"".join(name + b"\0" for name in sorted(names))

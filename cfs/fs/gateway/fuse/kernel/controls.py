@@ -1,0 +1,99 @@
+"""CFS's own calls on an open file or directory: ioctl(2).
+
+    SYNC   _IO(0xCF, 1)          commit everything done through this mount: the kernel sends FUSE no
+                                 syncfs
+    ORDER  _IOWR(0xCF, 2, 8192)  an order of a `cfs` command (`cfs.fs.gateway.fuse.orders`), on a directory
+
+ORDER's buffer holds, in and out, a length (u32) and so many bytes. The calls of lsattr and chattr
+are in `file_flags`. Others are answered ENOTTY.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from struct import Struct
+
+import structlog
+
+from cfs.core.api.meta import Caller
+from cfs.core.errors import FsError, Malformed, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.fs.gateway.fuse.callers import Capability
+from cfs.fs.gateway.fuse.kernel import file_flags
+from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.replies import Answer, Handlers
+from cfs.fs.gateway.fuse.orders import ORDER_BYTES_MAX, carry_out
+
+_LOG = structlog.get_logger()
+
+SYNC = 0xCF01
+_LENGTH = Struct("=I")
+BUFFER_BYTES = _LENGTH.size + ORDER_BYTES_MAX
+ORDER = 3 << 30 | BUFFER_BYTES << 16 | 0xCF02
+_OUT = Struct("=iIII")
+"""Result, flags, and two counts that only unrestricted calls have."""
+
+
+def pack(body: bytes) -> bytes:
+    """Give ORDER's buffer. Raises Malformed."""
+    if len(body) > ORDER_BYTES_MAX:
+        raise Malformed("these paths are too long; work from a directory nearer to them")
+    return (_LENGTH.pack(len(body)) + body).ljust(BUFFER_BYTES, b"\0")
+
+
+def unpack(buffer: bytes) -> bytes:
+    """Give what ORDER's buffer holds."""
+    (length,) = _LENGTH.unpack_from(buffer)
+    return buffer[_LENGTH.size : _LENGTH.size + length]
+
+
+class Controls(Handlers):
+    """The handler of IOCTL."""
+
+    def ioctl(self, request: Request) -> Answer:
+        """IOCTL."""
+        command = request.fields[2]
+        if command == SYNC:
+            return self._sync()
+        if command == ORDER and len(request.data) == BUFFER_BYTES:
+            caller = self.permissions.credentials(request)  # the kernel checks no ioctl
+            return self._order(request.node, caller, bytes(request.data))
+        if command in file_flags.GETTERS:
+            return self._get_flags(request.node, file_flags.GETTERS[command])
+        if command in file_flags.SETTERS:
+            flags = file_flags.decode(file_flags.SETTERS[command], request.data)
+            # the kernel has compared with attributes that another client may have changed since
+            may = self.permissions.has_capability(request, Capability.LINUX_IMMUTABLE)
+            return self._set_flags(request.node, flags, may=may)
+        raise FsError(errno.ENOTTY)
+
+    async def _get_flags(self, ino: int, layout: file_flags.Layout) -> bytes:
+        protection = await self.files.retention.get(ino)
+        return _OUT.pack(0, 0, 0, 0) + file_flags.encode(layout, protection)
+
+    async def _set_flags(self, ino: int, flags: tuple[bool, bool], *, may: bool) -> bytes:
+        before = await self.files.retention.get(ino)
+        if flags != (before.immutable, before.append_only):
+            if not may:
+                raise FsError(errno.EPERM)
+            if stat.S_ISREG((await self.files.getattr(ino)).mode):
+                await self.invalidator.invalidate(ino)  # the kernel writes its dirty pages back
+                await self.invalidator.settled(ino)
+            try:
+                await self.files.retention.set_flags(ino, immutable=flags[0], append_only=flags[1])
+            except Refused as error:
+                if error.detail.get("reason") != "level":
+                    raise
+                _LOG.warning("chattr_refused", error=str(error))
+                raise FsError(errno.EOPNOTSUPP, str(error)) from error
+        return _OUT.pack(0, 0, 0, 0)
+
+    async def _sync(self) -> bytes:
+        await self.files.sync()
+        return _OUT.pack(0, 0, 0, 0)
+
+    async def _order(self, directory: int, caller: Caller | None, buffer: bytes) -> bytes:
+        root = self.replies.root or int(ROOT_INO)
+        answer = await carry_out(self.files, root, directory, caller, unpack(buffer))
+        return _OUT.pack(0, 0, 0, 0) + pack(answer)

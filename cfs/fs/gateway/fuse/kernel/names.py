@@ -1,0 +1,187 @@
+"""Handlers of names: found in the leased cache at once, changed by the shard or ahead of it."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import stat
+from collections.abc import Awaitable, Callable
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.fs.client.names import LOOKS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE, is_gone
+from cfs.fs.client.numbers import PAST
+from cfs.fs.gateway.fuse.kernel import message, whiteout
+from cfs.fs.gateway.fuse.kernel.message import FORGET_ONE, Request
+from cfs.fs.gateway.fuse.kernel.reopening import RETRY_S
+from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers
+from cfs.fs.gateway.fuse.permissions import Name
+
+_RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
+
+
+class Names(Handlers):
+    """Name handlers."""
+
+    def lookup(self, request: Request) -> Answer:
+        """LOOKUP."""
+        parent, name = request.node, request.names[0]
+        caller = self.caller(request)
+        if self.reopening.expects(request.pid):
+            return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
+        if caller is None and self.files.is_absent(parent, name):
+            # as it is before every file that is made
+            life = self.entries.give(parent, name, self.attr_s(parent), raced=None)
+            if life:
+                return message.absence(life)
+        try:
+            attr = self.files.try_lookup(parent, name, caller=caller)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return self._absent(parent, name, error)
+        if attr is None:
+            return self._lookup(self.files.lookup, parent, name, caller, request.pid)
+        entry = functools.partial(self.entry, attr, parent, name, asker=request.pid)
+        return self.told(attr, entry)
+
+    async def _find_and_keep(self, parent: int, name: bytes, *, caller: Caller | None) -> Attr:
+        """Look a name up, and keep a file from being reclaimed before it is opened."""
+        for _ in range(LOOKS_MAX):
+            attr = await self.files.lookup(parent, name, caller=caller)
+            if not stat.S_ISREG(attr.mode) or attr.ino >= PAST:
+                break
+            try:
+                await self.files.keep(attr.ino, RETRY_S)
+                return await self.files.getattr(attr.ino)
+            except FsError as error:
+                if not is_gone(error):
+                    raise
+        return attr
+
+    async def _lookup(
+        self, find: Callable[..., Awaitable[Attr]], parent: int, name: bytes,
+        caller: Caller | None, asker: int,
+    ) -> bytes:  # fmt: skip
+        try:
+            attr = await find(parent, name, caller=caller)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return self._absent(parent, name, error)
+        await self.invalidator.grown(attr.ino, attr.size)
+        return self.entry(attr, parent, name, asker=asker)
+
+    def _absent(self, parent: int, name: bytes, error: FsError) -> bytes:
+        """Say that there is no such name, and for how long that is sure."""
+        life = self.replies.entry_s(parent, name, 0)
+        if not life:
+            raise error
+        return message.absence(life)
+
+    async def _made(self, making: Awaitable[Attr], parent: int, name: bytes) -> bytes:
+        attr = await making
+        await self.invalidator.grown(attr.ino, attr.size)
+        return self.entry(attr, parent, name)
+
+    def forget(self, request: Request) -> Answer:
+        """FORGET."""
+        self.inodes.forget(((request.node, request.fields[0]),))
+        return None
+
+    def batch_forget(self, request: Request) -> Answer:
+        """BATCH_FORGET."""
+        size = FORGET_ONE.size * request.fields[0]
+        self.inodes.forget(FORGET_ONE.iter_unpack(request.data[:size]))
+        return None
+
+    def readlink(self, request: Request) -> Answer:
+        """READLINK."""
+        target = self.files.try_readlink(request.node)
+        return self.files.readlink(request.node) if target is None else target
+
+    def symlink(self, request: Request) -> Answer:
+        """SYMLINK."""
+        name, target = request.names[0], request.names[1]
+        maker = self.maker(request)
+        mode = stat.S_IFLNK | 0o777
+        made = self.files.try_create(request.node, name, mode, target=target, **maker)
+        if made is not None:
+            return self.entry(made, request.node, name)
+        making = self.files.symlink(request.node, name, target, **maker)
+        return self._made(making, request.node, name)
+
+    def mknod(self, request: Request) -> Answer:
+        """MKNOD."""
+        mode, rdev, umask, _ = request.fields
+        parent, name, maker = request.node, request.names[0], self.maker(request, mode)
+        making = self.files.mknod(parent, name, mode, rdev, umask=umask, **maker)
+        return self._made(making, parent, name)
+
+    def mkdir(self, request: Request) -> Answer:
+        """MKDIR."""
+        mode, umask = stat.S_IFDIR | stat.S_IMODE(request.fields[0]), request.fields[1]
+        parent, name, maker = request.node, request.names[0], self.maker(request)
+        made = self.files.try_create(parent, name, mode, umask=umask, **maker)
+        if made is not None:
+            return self.entry(made, parent, name)
+        making = self.files.mkdir(parent, name, mode, umask=umask, **maker)
+        return self._made(making, parent, name)
+
+    def link(self, request: Request) -> Answer:
+        """LINK."""
+        ino, parent, name = request.fields[0], request.node, request.names[0]
+        caller = self.caller(request)
+        linked = self.files.try_link(ino, parent, name, caller=caller)
+        if linked is not None:
+            return self.told(linked, functools.partial(self.entry, linked, parent, name))
+        return self._made(self.files.link(ino, parent, name, caller=caller), parent, name)
+
+    def unlink(self, request: Request) -> Answer:
+        """UNLINK."""
+        name, caller = (request.node, request.names[0]), self.caller(request)
+        if self._is_decided(name) and self.files.try_unlink(*name, caller=caller):
+            return DONE
+        return self._remove(request, functools.partial(self.files.unlink, *name), name)
+
+    def rmdir(self, request: Request) -> Answer:
+        """RMDIR."""
+        name, caller = (request.node, request.names[0]), self.caller(request)
+        if self._is_decided(name) and self.files.try_rmdir(*name, caller=caller):
+            return DONE
+        return self._remove(request, functools.partial(self.files.rmdir, *name), name)
+
+    def _is_decided(self, *names: Name) -> bool:
+        return not self.inodes.sticky or self.permissions.is_removal_decided(*names)
+
+    async def _remove(
+        self, request: Request, remove: Callable[..., Awaitable[None]], *names: Name
+    ) -> bytes:
+        await remove(caller=await self.permissions.remover(request, *names))
+        return DONE
+
+    def rename(self, request: Request) -> Answer:
+        """RENAME."""
+        return self._rename(request, request.fields[0], 0)
+
+    def rename2(self, request: Request) -> Answer:
+        """RENAME2: with RENAME_NOREPLACE, RENAME_EXCHANGE or RENAME_WHITEOUT."""
+        new_parent, flags, _ = request.fields
+        if flags & ~RENAME_NOREPLACE == whiteout.WHITEOUT:
+            move = request.node, request.names[0], new_parent, request.names[1]
+            moving = functools.partial(
+                whiteout.move, self.files, move, flags, aside=b".whiteout-%d" % request.unique,
+                maker=self.maker(request),
+            )  # fmt: skip
+            return self._remove(request, moving, move[:2], move[2:])
+        if flags & ~_RENAME:
+            raise FsError(errno.EINVAL)
+        return self._rename(request, new_parent, flags)
+
+    def _rename(self, request: Request, new_parent: int, flags: int) -> Answer:
+        move = request.node, request.names[0], new_parent, request.names[1]
+        names, caller = (move[:2], move[2:]), self.caller(request)
+        if not (self._is_decided(*names) and self.files.try_rename(*move, flags, caller=caller)):
+            return self._remove(request, functools.partial(self.files.rename, *move, flags), *names)
+        self.entries.moved(*move)
+        return DONE

@@ -1,0 +1,118 @@
+"""The table of handlers: which method answers which request."""
+
+from __future__ import annotations
+
+import os
+
+import trio
+
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.invalidate import Invalidator
+from cfs.fs.gateway.fuse.kernel.attributes import Attributes
+from cfs.fs.gateway.fuse.kernel.changing import asked_anew
+from cfs.fs.gateway.fuse.kernel.contents import Contents
+from cfs.fs.gateway.fuse.kernel.controls import Controls
+from cfs.fs.gateway.fuse.kernel.directories import Directories
+from cfs.fs.gateway.fuse.kernel.door import State
+from cfs.fs.gateway.fuse.kernel.entries import Entries
+from cfs.fs.gateway.fuse.kernel.flags import Init
+from cfs.fs.gateway.fuse.kernel.names import Names
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.replies import Handler, Replies
+from cfs.fs.gateway.fuse.kernel.spans import Spans
+from cfs.fs.gateway.fuse.known_inodes import Inodes
+
+
+class Operations:
+    """The handlers of one mount, and what it has agreed on with the kernel."""
+
+    def __init__(
+        self, files: Files, inodes: Inodes, invalidator: Invalidator, entries: Entries
+    ) -> None:
+        replies = self.replies = Replies(files, inodes, invalidator, entries)
+        self._attributes = Attributes(replies)
+        self._names = Names(replies)
+        self._directories = Directories(replies)
+        self._contents = Contents(replies, self._attributes)
+        self._spans = Spans(replies, self._contents)
+        self._controls = Controls(replies)
+        self.flags = 0
+        """What was agreed on."""
+        self.initialized = trio.Event()
+        """Waiters run once INIT has been answered."""
+
+    def restore(self, state: State) -> None:
+        """Go on with what another process gave the kernel below."""
+        self.agreed(state.agreed)
+        self.replies.inodes.restore(state.counts, state.tainted)
+        for handle, ino in state.files.directories:
+            self._directories.listed(handle, ino)
+
+    def agreed(self, flags: int) -> None:
+        """Take in what kernel and daemon have agreed on."""
+        self.flags = flags
+        self.initialized.set()
+        replies, contents = self.replies, self._contents
+        permissions = replies.permissions
+        permissions.kernel_strips_group_id = bool(flags & Init.ALLOW_IDMAP)  # Linux 6.0 and 6.12
+        self._attributes.extended_setxattr = bool(flags & Init.SETXATTR_EXT)
+        contents.drops_first = bool(flags & Init.DIRECT_IO_ALLOW_MMAP)  # both came with Linux 6.6
+        replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
+        contents.open_flags = ~os.O_APPEND if replies.inodes.writes_back else -1
+        # the kernel lets root pass where a squashed one must not
+        replies.entries.enabled = bool(
+            flags & Init.HAS_EXPIRE_ONLY and not permissions.callers.squash
+        )
+
+    def table(self) -> dict[int, Handler]:
+        """Give the handlers by opcode. What has none is answered ENOSYS."""
+        attributes, names, directories = self._attributes, self._names, self._directories
+        contents, spans, controls = self._contents, self._spans, self._controls
+        table: dict[int, Handler] = {
+            Opcode.LOOKUP: names.lookup,
+            Opcode.FORGET: names.forget,
+            Opcode.GETATTR: attributes.getattr,
+            Opcode.SETATTR: attributes.setattr,
+            Opcode.READLINK: names.readlink,
+            Opcode.SYMLINK: names.symlink,
+            Opcode.MKNOD: names.mknod,
+            Opcode.MKDIR: names.mkdir,
+            Opcode.UNLINK: names.unlink,
+            Opcode.RMDIR: names.rmdir,
+            Opcode.RENAME: names.rename,
+            Opcode.LINK: names.link,
+            Opcode.OPEN: contents.open,
+            Opcode.READ: contents.read,
+            Opcode.WRITE: contents.write,
+            Opcode.STATFS: attributes.statfs,
+            Opcode.RELEASE: contents.release,
+            Opcode.FSYNC: contents.fsync,
+            Opcode.SETXATTR: attributes.setxattr,
+            Opcode.GETXATTR: attributes.getxattr,
+            Opcode.LISTXATTR: attributes.listxattr,
+            Opcode.REMOVEXATTR: attributes.removexattr,
+            Opcode.FLUSH: contents.flush,
+            Opcode.OPENDIR: directories.opendir,
+            Opcode.READDIR: directories.readdir,
+            Opcode.RELEASEDIR: directories.releasedir,
+            Opcode.FSYNCDIR: directories.fsyncdir,
+            Opcode.GETLK: spans.getlk,
+            Opcode.SETLK: spans.setlk,
+            Opcode.SETLKW: spans.setlk,
+            Opcode.ACCESS: spans.unsupported,
+            Opcode.CREATE: contents.create,
+            Opcode.BMAP: spans.unsupported,
+            Opcode.IOCTL: controls.ioctl,
+            Opcode.POLL: spans.unsupported,
+            Opcode.BATCH_FORGET: names.batch_forget,
+            Opcode.FALLOCATE: spans.fallocate,
+            Opcode.READDIRPLUS: directories.readdirplus,
+            Opcode.RENAME2: names.rename2,
+            Opcode.LSEEK: spans.lseek,
+            Opcode.COPY_FILE_RANGE: spans.copy_file_range,
+            Opcode.SYNCFS: attributes.syncfs,
+            Opcode.TMPFILE: contents.tmpfile,
+            Opcode.STATX: attributes.statx,
+            Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
+        }
+        return asked_anew(table, self.replies.entries, self.replies.reopening)

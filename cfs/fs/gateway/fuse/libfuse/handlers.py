@@ -1,0 +1,436 @@
+"""The handlers of a pyfuse3 mount: thin translators between the kernel's requests and `Files`.
+
+What the kernel may cache: attributes for as long as the lease is sure to last, and until it is
+recalled; pages likewise; names not at all (`Files` answers lookups from its leased cache). Its
+write-back cache stays off: sizes, times and the order of writes and renames are ours. Permissions
+are checked by the kernel (`default_permissions`), and again where `permissions` says so.
+
+pyfuse3 cannot have the kernel leave the umask to us: it goes before an inherited access list is
+looked at. With libfuse the kernel takes set-id bits away, but for O_TRUNC, where it is done here.
+Files opened to append bypass the page cache: the kernel places an append where *it* last saw the
+end, which another client may have moved; `Files` places it at the true end.
+"""
+
+# ruff: noqa: ARG002  pyfuse3 names the arguments of its handlers
+from __future__ import annotations
+
+import errno
+import functools
+import os
+import stat
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import msgspec
+import pyfuse3
+import structlog
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import CfsError
+from cfs.core.meta import access
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.callers import Callers, Capability, outward
+from cfs.fs.gateway.fuse.errnos import LOUD, errno_of
+from cfs.fs.gateway.fuse.invalidate import Invalidator
+from cfs.fs.gateway.fuse.kernel import whiteout
+from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.libfuse.listing import Listing
+from cfs.fs.gateway.fuse.permissions import Permissions
+
+_LOG = structlog.get_logger()
+_G = TypeVar("_G", bound="Gate")
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+_PRESENT_NS = 10**9
+BLOCK = 4096
+REQUEST_BYTES = 1 << 20
+NAME_BYTES_MAX = 255
+COOKIE_START, COOKIE_SELF, COOKIE_PARENT = 0, 1, 2
+"""Where a listing begins; after `.`; after `..`. Real entries have greater ones."""
+
+
+def answering(
+    method: Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]],
+) -> Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]]:
+    """Let nothing but FUSEError out of a handler: anything else would end the mount."""
+
+    @functools.wraps(method)
+    async def handler(self: _G, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        try:
+            return await method(self, *args, **kwargs)
+        except pyfuse3.FUSEError:
+            raise
+        except CfsError as error:
+            number = errno_of(error)
+            if number in LOUD:
+                _LOG.warning("fuse_error", operation=method.__name__, error=str(error))
+            raise pyfuse3.FUSEError(number) from None
+        except Exception:  # noqa: BLE001 a defect must not end the mount
+            _LOG.exception("fuse_defect", operation=method.__name__)
+            raise pyfuse3.FUSEError(errno.EIO) from None
+
+    return handler  # type: ignore[return-value]  # wraps hides that `self` is positional
+
+
+class Gate(pyfuse3.Operations):
+    """The request handlers."""
+
+    enable_acl = True
+
+    def __init__(self, files: Files, *, root: int = 1, squash: bool = False) -> None:
+        super().__init__()
+        self.files = files
+        self.root = root
+        self.inodes = Inodes(root)
+        self.inodes.report_to(files.client.unlinked)
+        self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
+        self._caller, self._maker = self.permissions.caller, self.permissions.maker
+        self.invalidator = Invalidator(self.inodes, outward(root, pyfuse3.invalidate_inode))
+        self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
+        self._listings: dict[int, Listing] = {}
+
+    # --- where
+
+    def _inner(self, node: int) -> int:
+        """Give the inode of a kernel's node; below a sub-directory only of those given by name."""
+        if self.root == pyfuse3.ROOT_INODE:
+            return node
+        if node == pyfuse3.ROOT_INODE:
+            return self.root
+        if not self.inodes.known(node):
+            raise pyfuse3.FUSEError(errno.ESTALE)
+        return node
+
+    # --- attributes
+
+    def _attributes(self, attr: Attr) -> pyfuse3.EntryAttributes:
+        entry = pyfuse3.EntryAttributes()
+        entry.st_ino = attr.ino
+        entry.generation = attr.generation
+        entry.entry_timeout = 0
+        stale = self.invalidator.pending(attr.ino)
+        entry.attr_timeout = 0.0 if stale else self.files.trust_left_s(attr.ino)
+        entry.st_mode = attr.mode
+        entry.st_nlink = attr.nlink
+        entry.st_uid = attr.uid
+        entry.st_gid = attr.gid
+        entry.st_rdev = attr.rdev
+        entry.st_size = len(attr.target) if stat.S_ISLNK(attr.mode) else attr.size
+        entry.st_blksize = REQUEST_BYTES
+        entry.st_blocks = (attr.allocated + 511) // 512
+        entry.st_atime_ns = attr.atime_ns
+        entry.st_mtime_ns = attr.mtime_ns
+        entry.st_ctime_ns = attr.ctime_ns
+        return entry
+
+    async def _told(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
+        """Give attributes to the kernel, once it may hear of the size."""
+        await self.invalidator.grown(attr.ino, attr.size)
+        self.inodes.shown(attr, set_here=set_here)
+        return self._attributes(attr)
+
+    async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
+        """Give an entry to the kernel, counted."""
+        await self.invalidator.grown(attr.ino, attr.size)
+        self.inodes.looked_up(attr.ino)
+        self.inodes.shown(attr)
+        return self._attributes(attr)
+
+    @answering
+    async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
+        parent = self._inner(parent_inode)
+        return await self._entry(await self.files.lookup(parent, name, caller=self._caller(ctx)))
+
+    async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
+        self.inodes.forget(inode_list)
+
+    @answering
+    async def getattr(self, inode: int, ctx: Any) -> pyfuse3.EntryAttributes:
+        inode = self._inner(inode)
+        if self.invalidator.pending(inode):
+            await self.invalidator.settled(inode)
+        return await self._told(await self.files.getattr(inode))
+
+    @answering
+    async def setattr(
+        self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any
+    ) -> pyfuse3.EntryAttributes:
+        inode = self._inner(inode)
+        mode = stat.S_IMODE(attr.st_mode) if fields.update_mode else None
+        uid = attr.st_uid if fields.update_uid else None
+        gid = attr.st_gid if fields.update_gid else None
+        drop_ids = mode is not None and await self._drops(inode, mode)
+
+        async def change(caller: Caller | None) -> Attr:
+            return await self.files.setattr(
+                inode,
+                mode=None if drop_ids else mode,
+                uid=uid,
+                gid=gid,
+                size=attr.st_size if fields.update_size else None,
+                atime_ns=attr.st_atime_ns if fields.update_atime else None,
+                mtime_ns=attr.st_mtime_ns if fields.update_mtime else None,
+                now=self._of_now(attr, fields),
+                drop_ids=drop_ids,
+                caller=caller,
+            )
+
+        if fields.update_size:
+            opened = fh is not None and self.files.handle(fh).writes  # and so decided then
+            changed = await change(None if opened else self._caller(ctx))
+            self.inodes.cut(inode, attr.st_size)
+        else:
+            changed = await self.permissions.as_owner(
+                ctx, inode, change, mode=mode, uid=uid, gid=gid
+            )
+        return await self._told(changed, set_here=True)
+
+    async def _drops(self, ino: int, mode: int) -> bool:
+        """Tell whether a mode is the present one without set-id bits: a write took them away."""
+        before = (await self.files.getattr(ino)).mode
+        return mode == stat.S_IMODE(access.without_ids(before)) != stat.S_IMODE(before)
+
+    def _of_now(self, attr: Any, fields: Any) -> bool:
+        """Tell whether both times are set to the present one, which pyfuse3 does not say."""
+        if not (fields.update_atime and fields.update_mtime):
+            return bool(fields.update_size)
+        now = self.files.client.clock.time_ns()
+        return bool(max(abs(attr.st_atime_ns - now), abs(attr.st_mtime_ns - now)) < _PRESENT_NS)
+
+    @answering
+    async def readlink(self, inode: int, ctx: Any) -> bytes:
+        return await self.files.readlink(self._inner(inode))
+
+    # --- names
+
+    @answering
+    async def mknod(
+        self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: Any
+    ) -> pyfuse3.EntryAttributes:
+        return await self._entry(
+            await self.files.mknod(
+                self._inner(parent_inode),
+                name,
+                mode,
+                rdev,
+                umask=ctx.umask,
+                **self._maker(ctx, mode),
+            )
+        )
+
+    @answering
+    async def mkdir(
+        self, parent_inode: int, name: bytes, mode: int, ctx: Any
+    ) -> pyfuse3.EntryAttributes:
+        return await self._entry(
+            await self.files.mkdir(
+                self._inner(parent_inode), name, mode, umask=ctx.umask, **self._maker(ctx)
+            )
+        )
+
+    @answering
+    async def symlink(
+        self, parent_inode: int, name: bytes, target: bytes, ctx: Any
+    ) -> pyfuse3.EntryAttributes:
+        return await self._entry(
+            await self.files.symlink(self._inner(parent_inode), name, target, **self._maker(ctx))
+        )
+
+    @answering
+    async def link(
+        self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any
+    ) -> pyfuse3.EntryAttributes:
+        parent = self._inner(new_parent_inode)
+        return await self._entry(
+            await self.files.link(self._inner(inode), parent, new_name, caller=self._caller(ctx))
+        )
+
+    @answering
+    async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
+        place = self._inner(parent_inode), name
+        await self.files.unlink(*place, caller=await self.permissions.remover(ctx, place))
+
+    @answering
+    async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
+        place = self._inner(parent_inode), name
+        await self.files.rmdir(*place, caller=await self.permissions.remover(ctx, place))
+
+    @answering
+    async def rename(
+        self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes,
+        flags: int, ctx: Any,
+    ) -> None:  # fmt: skip
+        move = self._inner(parent_inode_old), name_old, self._inner(parent_inode_new), name_new
+        caller = await self.permissions.remover(ctx, move[:2], move[2:])
+        if flags & ~pyfuse3.RENAME_NOREPLACE == whiteout.WHITEOUT:
+            await whiteout.move(
+                self.files, move, flags, aside=b".whiteout-%d" % ctx.pid,
+                caller=caller, maker=self._maker(ctx),
+            )  # fmt: skip
+            return
+        if flags & ~(pyfuse3.RENAME_EXCHANGE | pyfuse3.RENAME_NOREPLACE):
+            raise pyfuse3.FUSEError(errno.EINVAL)
+        await self.files.rename(*move, flags, caller=caller)
+
+    # --- directories
+
+    @answering
+    async def opendir(self, inode: int, ctx: Any) -> int:
+        inode = self._inner(inode)
+        fh = await self.files.opendir(inode, caller=self._caller(ctx))
+        self._listings[fh] = Listing(inode)
+        return fh
+
+    @answering
+    async def readdir(self, fh: int, start_id: int, token: Any) -> None:
+        listing = self._listings[fh]
+        cookie = start_id
+        if cookie < COOKIE_PARENT:
+            if not await self._give_dots(listing.ino, cookie, token):
+                return
+            cookie = COOKIE_START
+        elif cookie == COOKIE_PARENT:
+            cookie = COOKIE_START
+        inside = listing.seek(cookie)
+        while True:
+            if not inside:
+                listing.entries = await self.files.readdir(fh, cookie)
+                listing.index = 0
+                if not listing.entries:
+                    return
+            while listing.index < len(listing.entries):
+                listed = listing.entries[listing.index]
+                attr = self.files.fresh(listed)
+                if attr is not None:
+                    entry = await self._told(attr)
+                    if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
+                        return
+                    self.inodes.looked_up(attr.ino)
+                cookie = listed.cookie
+                listing.index += 1
+            inside = False
+
+    async def _give_dots(self, ino: int, cookie: int, token: Any) -> bool:
+        """Give `.` and `..`, which no directory stores; False when the kernel has no more room."""
+        here = await self.files.getattr(ino)
+        if cookie == COOKIE_START and not pyfuse3.readdir_reply(
+            token, b".", self._attributes(here), COOKIE_SELF
+        ):
+            return False
+        # the parent is found by number only: it may lie outside what this listing may touch
+        parent = ino if ino == self.root else here.parent
+        above = msgspec.structs.replace(here, ino=parent or ino)
+        return bool(pyfuse3.readdir_reply(token, b"..", self._attributes(above), COOKIE_PARENT))
+
+    @answering
+    async def releasedir(self, fh: int) -> None:
+        self._listings.pop(fh, None)
+        await self.files.releasedir(fh)
+
+    @answering
+    async def fsyncdir(self, fh: int, datasync: bool) -> None:  # noqa: FBT001
+        await self.files.fsyncdir(fh)
+
+    # --- open files
+
+    def _info(self, fh: int, ino: int, flags: int) -> pyfuse3.FileInfo:
+        writes = flags & os.O_ACCMODE != os.O_RDONLY
+        return pyfuse3.FileInfo(
+            fh=fh,
+            direct_io=bool(writes and flags & os.O_APPEND),
+            keep_cache=self.inodes.may_keep(ino, self.files.lease_epoch(ino)),
+        )
+
+    @answering
+    async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
+        inode, caller = self._inner(inode), self._caller(ctx)
+        truncates = bool(flags & os.O_TRUNC)
+        drop_ids = truncates and not self.permissions.has_capability(ctx, Capability.FSETID)
+        fh = await self.files.open(inode, flags, caller=caller, drop_ids=drop_ids)
+        return self._info(fh, inode, flags)
+
+    @answering
+    async def create(
+        self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any
+    ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
+        fh, attr = await self.permissions.create_file(
+            ctx, (self._inner(parent_inode), name), mode, flags, ctx.umask
+        )
+        return self._info(fh, attr.ino, flags), await self._entry(attr)
+
+    @answering
+    async def read(self, fh: int, off: int, size: int) -> bytes:
+        ino = self.files.handle(fh).file.ino
+        data = await self.files.read_to_end(fh, off, size)
+        if self.files.lease_epoch(ino) is None:
+            self.inodes.tainted.add(ino)
+        if len(data) < size:
+            self.inodes.ended(ino, off + len(data))
+        return data
+
+    @answering
+    async def write(self, fh: int, off: int, buf: bytes) -> int:
+        handle = self.files.handle(fh)
+        ino = handle.file.ino
+        self.invalidator.write_begins(ino)
+        try:
+            written = await self.files.write(fh, off, buf)
+        finally:
+            self.invalidator.write_ends(ino)
+        if handle.flags & (os.O_APPEND | os.O_DIRECT):  # past the kernel's pages
+            await self.invalidator.grown(ino, handle.file.size)
+        else:
+            self.inodes.filled(ino, off + written)
+        return written
+
+    @answering
+    async def flush(self, fh: int) -> None:
+        await self.files.flush(fh)
+
+    @answering
+    async def fsync(self, fh: int, datasync: bool) -> None:  # noqa: FBT001
+        await self.files.fsync(fh, datasync=datasync)
+
+    @answering
+    async def release(self, fh: int) -> None:
+        await self.files.release(fh)
+
+    # --- the rest
+
+    @answering
+    async def statfs(self, ctx: Any) -> pyfuse3.StatvfsData:
+        totals = await self.files.statfs(self._inner(pyfuse3.ROOT_INODE))
+        data = pyfuse3.StatvfsData()
+        data.f_bsize = data.f_frsize = BLOCK
+        data.f_blocks = totals.capacity // BLOCK
+        data.f_bfree = totals.free // BLOCK
+        data.f_bavail = totals.available // BLOCK
+        data.f_files = totals.inodes_max
+        data.f_ffree = data.f_favail = totals.inodes_max - totals.inodes
+        data.f_namemax = NAME_BYTES_MAX
+        return data
+
+    @answering
+    async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
+        return await self.files.getxattr(self._inner(inode), name, caller=self._caller(ctx))
+
+    @answering
+    async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:
+        return sorted(self.permissions.visible(ctx, await self.files.listxattr(self._inner(inode))))
+
+    @answering
+    async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
+        access.check_namespace(name)
+        ino = self._inner(inode)
+        await self.permissions.change_xattr(
+            ctx, ino, name, lambda caller: self.files.setxattr(ino, name, value, caller=caller),
+            drops_group_id=None,
+        )  # fmt: skip
+
+    @answering
+    async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
+        ino = self._inner(inode)
+        await self.permissions.change_xattr(
+            ctx, ino, name, lambda caller: self.files.removexattr(ino, name, caller=caller)
+        )

@@ -1,0 +1,98 @@
+"""The operations on the ACLs of buckets and objects; `grants` maps them onto the file system."""
+
+from __future__ import annotations
+
+import stat
+from functools import partial
+
+from cfs.core.api.meta import Attr
+from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
+from cfs.fs.gateway.s3.auth import canned, grants
+from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.auth.grants import GROUPS, OWNER, PRIVATE, Grant, Grants
+from cfs.fs.gateway.s3.auth.users import uid_of
+from cfs.fs.gateway.s3.objects.new_objects import check_grants
+from cfs.fs.gateway.s3.objects.tree import anew, busy
+from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.net.http.message import Response
+
+_TYPE = ' xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="{}"'
+
+
+class AccessLists:
+    """Carries them out."""
+
+    def __init__(self, buckets: BucketOperations, objects: ObjectOperations) -> None:
+        self._buckets = buckets
+        self._objects = objects
+        self._files = objects.files
+
+    async def get(self, ask: Ask) -> Response:
+        """`GetBucketAcl`, `GetObjectAcl`."""
+        bucket, attr = await self._open(ask, writes=False)
+        found = await grants.effective(self._files, attr) if bucket.has_acls else PRIVATE
+        ordered = sorted(found, key=lambda grant: grant.grantee not in GROUPS)
+        listed = [("Grant", _element(ask, grant, attr.uid)) for grant in ordered]
+        return xml(
+            "AccessControlPolicy", [("Owner", ask.person(attr.uid)), ("AccessControlList", listed)]
+        )
+
+    async def put(self, ask: Ask) -> Response:
+        """`PutBucketAcl`, `PutObjectAcl`."""
+        body = await self._buckets.body(ask)
+        if bool(body) == canned.asks_for_acl(ask.headers):
+            raise S3Error("InvalidRequest", "send the ACL either in headers or as a document")
+        await anew(partial(self._put, ask, parse(body, "AccessControlPolicy") if body else None))
+        return Response()
+
+    async def _put(self, ask: Ask, document: Tree | None) -> None:
+        bucket, attr = await self._open(ask, writes=True)
+        caller = bucket.visitor.caller
+        if caller is not None and caller.uid not in {0, attr.uid}:
+            raise S3Error("AccessDenied", f"only the owner, user {attr.uid}, may set this ACL")
+        if not bucket.has_acls and (canned.shares(ask.headers) or _shares(ask, document, attr)):
+            raise canned.not_supported()
+        if bucket.legacy:
+            return
+        if ask.key and stat.S_ISDIR(attr.mode):
+            raise S3Error("NotImplemented", "this key is a directory; use chmod or setfacl on it")
+        wanted = _wanted(ask, document, attr, bucket)
+        check_grants(ask, bucket, wanted, await grants.effective(self._files, attr))
+        if not await grants.apply(self._files, attr, wanted, caller):
+            raise busy()
+        await self._files.sync_names()
+
+    async def _open(self, ask: Ask, *, writes: bool) -> tuple[Admitted, Attr]:
+        bucket = await self._buckets.open(ask, writes=writes)
+        if not ask.key:
+            return bucket, bucket.attr
+        found, _ = await self._objects.find(bucket, ask.key, ask.query.get("versionId", ""))
+        return bucket, found.attr
+
+
+def _wanted(ask: Ask, document: Tree | None, attr: Attr, bucket: Admitted) -> Grants:
+    if document is not None:
+        return canned.from_document(document, ask.access, attr.uid)
+    return canned.from_headers(ask.headers, ask.access, attr.uid, bucket.attr.uid) or PRIVATE
+
+
+def _shares(ask: Ask, document: Tree | None, attr: Attr) -> bool:
+    """Tell whether a document names another grantee than the owner."""
+    return document is not None and any(
+        uid_of(grantee.get("ID", ""), ask.access) != attr.uid
+        for listed in document.all("AccessControlList")
+        for grant in listed.all("Grant")
+        for grantee in grant.all("Grantee")
+    )
+
+
+def _element(ask: Ask, grant: Grant, owner: int) -> Content:
+    if grant.grantee in GROUPS:
+        grantee: Content = [("URI", grant.grantee)]
+    else:
+        grantee = ask.person(owner if grant.grantee == OWNER else int(grant.grantee))
+    kind = _TYPE.format("Group" if grant.grantee in GROUPS else "CanonicalUser")
+    return [("Grantee", grantee, kind), ("Permission", grant.permission)]

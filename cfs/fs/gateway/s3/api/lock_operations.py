@@ -1,0 +1,177 @@
+"""The operations of Object Lock: a bucket's configuration, retention, legal holds, the bypass.
+
+Only an object's owner or root changes its lock. Bypassing governance retention also takes the
+bucket's owner, root, or a policy that allows `s3:BypassGovernanceRetention`. A key that is limited
+to some buckets can set and extend locks, but never lift one.
+"""
+
+from __future__ import annotations
+
+import stat
+from dataclasses import replace
+from functools import partial
+
+from cfs.core.api.meta import Attr
+from cfs.core.api.protection import UNPROTECTED, Retention, RetentionMode
+from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
+from cfs.fs.gateway.s3.auth import actions
+from cfs.fs.gateway.s3.auth.admitted import Admitted
+from cfs.fs.gateway.s3.auth.authorization import limited_key
+from cfs.fs.gateway.s3.objects import locks
+from cfs.fs.gateway.s3.objects.buckets import visitor_of
+from cfs.fs.gateway.s3.objects.locks import OFF, ON
+from cfs.fs.gateway.s3.objects.settings import LockConfiguration, write_setting
+from cfs.fs.gateway.s3.objects.tree import Found, anew
+from cfs.fs.gateway.s3.objects.versions import ENABLED, Condition
+from cfs.fs.gateway.s3.protocol.documents import Content, Element, Tree, parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal
+from cfs.net.http.message import Response
+
+_PERIODS_MAX = {"Days": 36_500, "Years": 100}
+
+
+class LockOperations:
+    """Carries them out."""
+
+    def __init__(self, buckets: BucketOperations, objects: ObjectOperations) -> None:
+        self._buckets = buckets
+        self._objects = objects
+        self._files = objects.files
+
+    # --- the bucket
+
+    async def get_configuration(self, ask: Ask) -> Response:
+        """`GetObjectLockConfiguration`."""
+        lock = (await self._buckets.open(ask)).settings.lock
+        if lock is None:
+            raise S3Error("ObjectLockConfigurationNotFoundError", "the bucket has no Object Lock")
+        content: list[tuple[str, Content]] = [("ObjectLockEnabled", ENABLED)]
+        if lock.mode:
+            period: Element = ("Days", lock.days) if lock.days else ("Years", lock.years)
+            content.append(("Rule", [("DefaultRetention", [("Mode", lock.mode), period])]))
+        return xml("ObjectLockConfiguration", content)
+
+    async def put_configuration(self, ask: Ask) -> Response:
+        """`PutObjectLockConfiguration`: Object Lock can be enabled, but never disabled."""
+        lock = _configuration(parse(await self._buckets.body(ask), "ObjectLockConfiguration"))
+        locks.check_available(self._files)
+        bucket = await self._buckets.open(ask, writes=True)
+        if bucket.settings.versioning != ENABLED:
+            raise S3Error("InvalidBucketState", f"enable versioning on bucket {bucket.name} first")
+        await write_setting(self._files, bucket, "lock", lock)
+        return Response()
+
+    # --- objects
+
+    async def get_retention(self, ask: Ask) -> Response:
+        """`GetObjectRetention`."""
+        _, attr = await self._find(ask, writes=False)
+        retention = (attr.protection or UNPROTECTED).retention
+        if retention is None:
+            raise S3Error("NoSuchObjectLockConfiguration", "the object has no retention period")
+        until = locks.date_of(retention)
+        return xml("Retention", [("Mode", retention.mode.name), ("RetainUntilDate", until)])
+
+    async def put_retention(self, ask: Ask) -> Response:
+        """`PutObjectRetention`; an empty document removes the period."""
+        document = parse(await self._buckets.body(ask), "Retention")
+        retention = None
+        if document.all():
+            mode, until = (document.get(name).strip() for name in ("Mode", "RetainUntilDate"))
+            retention = locks.read_retention(mode, until, "MalformedXML")
+        locks.check_future(self._files, retention)
+        await anew(partial(self._retain, ask, retention))
+        return Response()
+
+    async def _retain(self, ask: Ask, retention: Retention | None) -> None:
+        bucket, attr = await self._find(ask, writes=True)
+        caller, bypass = bucket.visitor.caller, await self._bypasses(ask)
+        if retention is None:
+            await self._files.retention.clear(attr.ino, bypass_governance=bypass, caller=caller)
+            return
+        await locks.anchor(self._objects.tree, bucket, ask.key)
+        await self._files.retention.set(
+            attr.ino, retention=retention, bypass_governance=bypass, caller=caller
+        )
+
+    async def get_hold(self, ask: Ask) -> Response:
+        """`GetObjectLegalHold`."""
+        _, attr = await self._find(ask, writes=False)
+        held = (attr.protection or UNPROTECTED).legal_hold
+        return xml("LegalHold", [("Status", ON if held else OFF)])
+
+    async def put_hold(self, ask: Ask) -> Response:
+        """`PutObjectLegalHold`."""
+        status = parse(await self._buckets.body(ask), "LegalHold").get("Status").strip()
+        if status not in {ON, OFF}:
+            raise S3Error("MalformedXML", f"Status is {ON} or {OFF}, not {status}")
+        if status == OFF and ask.user is not None and ask.user.grants:
+            raise limited_key(ask.user, "lift a legal hold")
+        await anew(partial(self._hold, ask, held=status == ON))
+        return Response()
+
+    async def _hold(self, ask: Ask, *, held: bool) -> None:
+        bucket, attr = await self._find(ask, writes=True)
+        if held:
+            await locks.anchor(self._objects.tree, bucket, ask.key)
+        await self._files.retention.set(attr.ino, legal_hold=held, caller=bucket.visitor.caller)
+
+    async def before_removal(
+        self, ask: Ask, bucket: Admitted, condition: Condition | None, found: Found
+    ) -> None:
+        """Let a version be deleted; lifts governance retention if asked to. Raises AccessDenied."""
+        if condition is not None:
+            await condition(found)
+        protection = found.attr.protection
+        if protection is None or not self._files.retention.is_locked(found.attr):
+            return
+        retention = protection.retention
+        if protection.legal_hold or retention is None:
+            raise S3Error("AccessDenied", "Object Lock: the version is under a legal hold")
+        if retention.mode is not RetentionMode.GOVERNANCE or not await self._bypasses(ask):
+            raise S3Error(
+                "AccessDenied",
+                f"Object Lock: the version is under {retention.mode.name.lower()} retention until "
+                f"{locks.date_of(retention)}",
+            )
+        owns = ask.user is not None and ask.user.uid == found.attr.uid  # even if it is sponsored
+        caller = (visitor_of(ask.user) if owns else bucket.visitor).caller
+        await self._files.retention.clear(found.attr.ino, bypass_governance=True, caller=caller)
+
+    async def _bypasses(self, ask: Ask) -> bool:
+        """Tell whether a request bypasses governance retention. Raises AccessDenied."""
+        if ask.headers.get("x-amz-bypass-governance-retention", "").lower() != "true":
+            return False
+        await self._buckets.open(replace(ask, action=actions.BYPASS), writes=True)
+        return True
+
+    async def _find(self, ask: Ask, *, writes: bool) -> tuple[Admitted, Attr]:
+        bucket = await self._buckets.open(ask, writes=writes)
+        locks.check_enabled(self._files, bucket)
+        found, _ = await self._objects.find(bucket, ask.key, ask.query.get("versionId", ""))
+        if writes and not stat.S_ISREG(found.attr.mode):
+            raise S3Error("InvalidRequest", "this key is a directory, which cannot be locked")
+        if writes and bucket.visitor.uid not in {0, found.attr.uid}:
+            message = f"only the object's owner, user {found.attr.uid}, may change its lock"
+            raise S3Error("AccessDenied", message)
+        return bucket, found.attr
+
+
+def _configuration(document: Tree) -> LockConfiguration:
+    if document.get("ObjectLockEnabled").strip() != ENABLED:
+        raise S3Error("MalformedXML", f"ObjectLockEnabled can only be {ENABLED}")
+    defaults = [one for rule in document.all("Rule") for one in rule.all()]
+    if not defaults:
+        return LockConfiguration()
+    mode = locks.read_mode(defaults[0].get("Mode").strip(), "MalformedXML")
+    periods = [one for one in defaults[0].all() if one.name in _PERIODS_MAX]
+    if len(periods) != 1:
+        raise S3Error("MalformedXML", "a default retention has either Days or Years")
+    unit, length = periods[0].name, read_decimal(periods[0].text.strip())
+    if not length or length > _PERIODS_MAX[unit]:
+        raise S3Error("InvalidRetentionPeriod", f"{unit} is 1 to {_PERIODS_MAX[unit]}")
+    days, years = (length, 0) if unit == "Days" else (0, length)
+    return LockConfiguration(mode=mode.name, days=days, years=years)

@@ -1,0 +1,113 @@
+"""What `CreateBucket` asks for: an ACL, object ownership, Object Lock, a region and tags."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+from cfs.core.api.s3 import Key
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth import canned, grants
+from cfs.fs.gateway.s3.auth.admitted import ENFORCED, OWNERSHIPS
+from cfs.fs.gateway.s3.auth.authorization import limited_key
+from cfs.fs.gateway.s3.auth.grants import OWNER, PRIVATE, Grants
+from cfs.fs.gateway.s3.objects import locks
+from cfs.fs.gateway.s3.objects.settings import LockConfiguration, read_settings, write_setting
+from cfs.fs.gateway.s3.objects.tree import Bucket, busy
+from cfs.fs.gateway.s3.objects.versions import ENABLED
+from cfs.fs.gateway.s3.protocol.documents import parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask
+from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, tags_in
+
+DEFAULT_REGION = "us-east-1"
+_REGION = re.compile(r"[A-Za-z0-9._:-]{0,64}")
+
+
+class NewBucket(NamedTuple):
+    """The options of one request."""
+
+    acl: Grants | None
+    """None leaves the permissions to the umask."""
+    explicit: bool
+    """The request names the ACL; otherwise it is the cluster's default."""
+    settings: dict[str, Any]
+    """Fields of `Settings`, in the order in which they are written."""
+
+    @classmethod
+    def of(cls, files: Files, ask: Ask, user: Key, body: bytes) -> NewBucket:
+        """Read a request. Raises S3Error."""
+        ownership = ask.headers.get("x-amz-object-ownership", "")
+        legacy = not (ask.access.private or ownership)
+        if legacy and canned.shares(ask.headers):
+            raise canned.not_supported()
+        acl = None if legacy else canned.from_headers(ask.headers, ask.access, user.uid, user.uid)
+        if ownership:
+            check_ownership(ownership, acl or ())
+        if user.grants and _shares(acl or ()):
+            raise limited_key(user, "grant access to others")
+        settings = {"ownership": ownership, **(_configuration(body) if body else {})}
+        if ask.headers.get("x-amz-bucket-object-lock-enabled", "").lower() == "true":
+            locks.check_available(files)
+            settings |= {"versioning": ENABLED, "lock": LockConfiguration()}
+        default = PRIVATE if ask.access.private else None
+        return cls(acl or default, acl is not None, {n: v for n, v in settings.items() if v})
+
+    @property
+    def mode(self) -> int:
+        """Of the new directory, so that a private bucket is never open for a moment."""
+        return 0o777 if self.acl is None else 0o700
+
+    async def apply(self, files: Files, bucket: Bucket) -> None:
+        """Configure a bucket that was just made; durable on return."""
+        for name, value in self.settings.items():
+            await write_setting(files, bucket, name, value)
+        if self.acl is not None:
+            attr = await files.getattr(bucket.ino)
+            if not await grants.apply(files, attr, self.acl, bucket.visitor.caller):
+                raise busy()
+            await files.sync_names()
+
+    async def compare(self, files: Files, bucket: Bucket) -> None:
+        """Refuse the request if an existing bucket lacks an option. Raises S3Error."""
+        settings = await read_settings(files, bucket.ino)
+        # The request cannot name a default retention, and any region is as good as another.
+        has = {"lock": settings.lock and LockConfiguration(), "region": self.settings.get("region")}
+        differing = [
+            name for name, value in self.settings.items()
+            if has.get(name, getattr(settings, name)) != value
+        ]  # fmt: skip
+        if self.explicit:
+            acl = await grants.effective(files, await files.getattr(bucket.ino))
+            differing += ["ACL"] if set(acl) != set(self.acl or ()) else []
+        if differing:
+            raise S3Error(
+                "BucketAlreadyOwnedByYou",
+                f"bucket {bucket.name} exists and differs in: {', '.join(differing)}; change that "
+                "with the matching Put operation",
+                BucketName=bucket.name,
+            )
+
+
+def check_ownership(ownership: str, acl: Grants) -> None:
+    """Refuse an unknown object ownership, or one that contradicts the bucket's ACL."""
+    if ownership not in OWNERSHIPS:
+        raise S3Error("InvalidArgument", f"object ownership is one of {', '.join(OWNERSHIPS)}")
+    if ownership == ENFORCED and _shares(acl):
+        raise S3Error(
+            "InvalidBucketAclWithObjectOwnership",
+            f"{ENFORCED} disables ACLs; make the bucket's ACL private first",
+        )
+
+
+def _shares(acl: Grants) -> bool:
+    return any(grant.grantee != OWNER for grant in acl)
+
+
+def _configuration(body: bytes) -> dict[str, Any]:
+    document = parse(body, "CreateBucketConfiguration")
+    region = document.get("LocationConstraint", "").strip()
+    if not _REGION.fullmatch(region):
+        raise S3Error("InvalidLocationConstraint", "a region has up to 64 letters, digits and -")
+    tags = [tags_in(one, BUCKET_TAGS_MAX) for one in document.all("Tags")]
+    return {"region": "" if region == DEFAULT_REGION else region, "tags": tags[0] if tags else {}}

@@ -1,0 +1,153 @@
+"""The operations on what the owner of a bucket says about it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
+from cfs.fs.gateway.s3.objects.settings import (
+    CorsRule,
+    Settings,
+    show_settings,
+    write_setting,
+)
+from cfs.fs.gateway.s3.objects.versions import ENABLED, SUSPENDED
+from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal
+from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags, tag_elements
+from cfs.net.http.message import Response
+
+Change = Callable[[Settings], None]
+
+
+class SettingsOperations:
+    """Carries them out."""
+
+    def __init__(self, buckets: BucketOperations, files: Files) -> None:
+        self._buckets = buckets
+        self._files = files
+
+    async def _read(self, ask: Ask) -> Settings:
+        return await show_settings(self._files, await self._buckets.open(ask))
+
+    async def _change(self, ask: Ask, **changes: Any) -> Response:
+        bucket = await self._buckets.open(ask, writes=True)
+        for name, value in changes.items():
+            await write_setting(self._files, bucket, name, value)
+        return Response(status=200 if ask.request.method == "PUT" else 204)
+
+    async def _body(self, ask: Ask) -> bytes:
+        return await self._buckets.body(ask)
+
+    # --- versions
+
+    async def get_versioning(self, ask: Ask) -> Response:
+        """`GetBucketVersioning`."""
+        said = (await self._read(ask)).versioning
+        return xml("VersioningConfiguration", [("Status", said)] if said else "")
+
+    async def put_versioning(self, ask: Ask) -> Response:
+        """`PutBucketVersioning`."""
+        said = parse(await self._body(ask), "VersioningConfiguration")
+        if said.get("MfaDelete", "").strip() not in {"", "Disabled"}:
+            raise S3Error("NotImplemented", "there is no MFA delete here")
+        status = said.get("Status").strip()
+        if status not in {ENABLED, SUSPENDED}:
+            raise S3Error("MalformedXML", f"Status is {ENABLED} or {SUSPENDED}")
+        if status != ENABLED and (await self._buckets.open(ask, writes=True)).settings.lock:
+            raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
+        return await self._change(ask, versioning=status)
+
+    # --- tags
+
+    async def get_tags(self, ask: Ask) -> Response:
+        """`GetBucketTagging`."""
+        tags = (await self._read(ask)).tags
+        if not tags:
+            raise S3Error("NoSuchTagSet", "the bucket has no tags")
+        return xml("Tagging", [("TagSet", tag_elements(tags))])
+
+    async def put_tags(self, ask: Ask) -> Response:
+        """`PutBucketTagging`."""
+        answer = await self._change(ask, tags=read_tags(await self._body(ask), BUCKET_TAGS_MAX))
+        answer.status = 204
+        return answer
+
+    async def remove_tags(self, ask: Ask) -> Response:
+        """`DeleteBucketTagging`."""
+        return await self._change(ask, tags={})
+
+    # --- pages of other sites
+
+    async def get_cors(self, ask: Ask) -> Response:
+        """`GetBucketCors`."""
+        rules = (await self._read(ask)).cors
+        if not rules:
+            raise S3Error("NoSuchCORSConfiguration", "the bucket has no rules for other sites")
+        return xml("CORSConfiguration", [("CORSRule", _cors_elements(rule)) for rule in rules])
+
+    async def put_cors(self, ask: Ask) -> Response:
+        """`PutBucketCors`."""
+        tree = parse(await self._body(ask), "CORSConfiguration")
+        rules = [_cors_rule(one) for one in tree.all("CORSRule")]
+        if not 0 < len(rules) <= 100:
+            raise S3Error("MalformedXML", "give 1 to 100 rules")
+        return await self._change(ask, cors=rules)
+
+    async def remove_cors(self, ask: Ask) -> Response:
+        """`DeleteBucketCors`."""
+        return await self._change(ask, cors=[])
+
+    # --- objects that go by themselves
+
+    async def get_expiry(self, ask: Ask) -> Response:
+        """`GetBucketLifecycleConfiguration`."""
+        rules = (await self._read(ask)).expiry
+        if not rules:
+            raise S3Error("NoSuchLifecycleConfiguration", "in this bucket nothing goes by itself")
+        return xml("LifecycleConfiguration", [("Rule", rule_elements(rule)) for rule in rules])
+
+    async def put_expiry(self, ask: Ask) -> Response:
+        """`PutBucketLifecycleConfiguration`."""
+        tree = parse(await self._body(ask), "LifecycleConfiguration")
+        return await self._change(ask, swept_ms=0, expiry=read_rules(tree))
+
+    async def remove_expiry(self, ask: Ask) -> Response:
+        """`DeleteBucketLifecycle`."""
+        return await self._change(ask, expiry=[])
+
+
+def _cors_rule(tree: Tree) -> CorsRule:
+    def texts(name: str) -> tuple[str, ...]:
+        return tuple(one.text.strip() for one in tree.all(name))
+
+    rule = CorsRule(
+        id=tree.get("ID", ""),
+        origins=texts("AllowedOrigin"),
+        methods=texts("AllowedMethod"),
+        headers=texts("AllowedHeader"),
+        exposed=texts("ExposeHeader"),
+        max_age_s=read_decimal(tree.get("MaxAgeSeconds", "").strip()),
+    )
+    if not rule.origins or not rule.methods:
+        raise S3Error("MalformedXML", "a rule has an AllowedOrigin and an AllowedMethod")
+    if tree.all("MaxAgeSeconds") and rule.max_age_s is None:
+        raise S3Error("MalformedXML", "MaxAgeSeconds is a number from 0 on")
+    wrong = next((m for m in rule.methods if m not in {"GET", "PUT", "POST", "DELETE", "HEAD"}), "")
+    if wrong:
+        raise S3Error("InvalidRequest", f"{wrong} cannot be an AllowedMethod")
+    return rule
+
+
+def _cors_elements(rule: CorsRule) -> list[tuple[str, Content]]:
+    found: list[tuple[str, Content]] = [("ID", rule.id)] if rule.id else []
+    found += [("AllowedOrigin", one) for one in rule.origins]
+    found += [("AllowedMethod", one) for one in rule.methods]
+    found += [("AllowedHeader", one) for one in rule.headers]
+    found += [("ExposeHeader", one) for one in rule.exposed]
+    return found if rule.max_age_s is None else [*found, ("MaxAgeSeconds", rule.max_age_s)]

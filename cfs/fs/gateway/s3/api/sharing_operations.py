@@ -1,0 +1,127 @@
+"""The operations that decide who may use a bucket: policy, public access block, ownership."""
+
+from __future__ import annotations
+
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.new_buckets import check_ownership
+from cfs.fs.gateway.s3.auth import grants, policy
+from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
+from cfs.fs.gateway.s3.auth.policy_checks import check_policy
+from cfs.fs.gateway.s3.auth.publication import is_published
+from cfs.fs.gateway.s3.objects.settings import PublicAccessBlock, check_size, write_setting
+from cfs.fs.gateway.s3.protocol.documents import parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask, xml
+from cfs.net.http.message import Response
+
+_BLOCK = "PublicAccessBlockConfiguration"
+_SWITCHES = {
+    "BlockPublicAcls": "block_acls", "IgnorePublicAcls": "ignore_acls",
+    "BlockPublicPolicy": "block_policy", "RestrictPublicBuckets": "restrict",
+}  # fmt: skip
+
+
+class SharingOperations:
+    """Carries them out."""
+
+    def __init__(self, buckets: BucketOperations, files: Files) -> None:
+        self._buckets = buckets
+        self._files = files
+
+    # --- policy
+
+    async def get_policy(self, ask: Ask) -> Response:
+        """`GetBucketPolicy`."""
+        text = (await self._buckets.open(ask)).settings.policy
+        if not text:
+            raise S3Error("NoSuchBucketPolicy", "the bucket has no policy")
+        return Response(headers={"content-type": "application/json"}, body=text.encode())
+
+    async def policy_status(self, ask: Ask) -> Response:
+        """`GetBucketPolicyStatus`: whether the policy, the ACL or `--public` is for everybody."""
+        bucket = await self._buckets.open(ask)
+        public = (
+            await is_published(self._files, ask.access, bucket.name, bucket.ino)
+            or policy.is_public(bucket.settings.policy, bucket.name)
+            or grants.is_public(await self._grants(bucket))
+        )
+        return xml("PolicyStatus", [("IsPublic", public)])
+
+    async def put_policy(self, ask: Ask) -> Response:
+        """`PutBucketPolicy`."""
+        body = await self._buckets.body(ask)
+        check_size(body)  # first: a parsed policy stays in a cache
+        text = body.decode("utf-8", "replace")
+        bucket = await self._buckets.open(ask, writes=True)
+        check_policy(text, bucket.name, ask.access, by_root=bucket.visitor.uid == 0)
+        if bucket.settings.block.block_policy and policy.is_public(text, bucket.name):
+            raise S3Error(
+                "AccessDenied",
+                f"the public access block of bucket {bucket.name} forbids a public policy",
+            )
+        # Between these two steps the old policy has no author, and so grants less, never more.
+        await write_setting(self._files, bucket, "author", policy.signed(text, bucket.visitor.uid))
+        await write_setting(self._files, bucket, "policy", text)
+        return Response(status=204)
+
+    async def remove_policy(self, ask: Ask) -> Response:
+        """`DeleteBucketPolicy`."""
+        bucket = await self._buckets.open(ask, writes=True)
+        await write_setting(self._files, bucket, "author", None)
+        await write_setting(self._files, bucket, "policy", "")
+        return Response(status=204)
+
+    # --- public access block
+
+    async def get_block(self, ask: Ask) -> Response:
+        """`GetPublicAccessBlock`."""
+        block = (await self._buckets.open(ask)).settings.block
+        if not block.configured:
+            raise S3Error(
+                "NoSuchPublicAccessBlockConfiguration", "the bucket has no public access block"
+            )
+        return xml(_BLOCK, [(name, getattr(block, field)) for name, field in _SWITCHES.items()])
+
+    async def put_block(self, ask: Ask) -> Response:
+        """`PutPublicAccessBlock`."""
+        document = parse(await self._buckets.body(ask), _BLOCK)
+        switches = {field: document.flag(name) for name, field in _SWITCHES.items()}
+        bucket = await self._buckets.open(ask, writes=True)
+        block = PublicAccessBlock(configured=True, **switches)
+        await write_setting(self._files, bucket, "block", block)
+        return Response()
+
+    async def remove_block(self, ask: Ask) -> Response:
+        """`DeletePublicAccessBlock`."""
+        bucket = await self._buckets.open(ask, writes=True)
+        await write_setting(self._files, bucket, "block", PublicAccessBlock())
+        return Response(status=204)
+
+    # --- ownership of new objects
+
+    async def get_ownership(self, ask: Ask) -> Response:
+        """`GetBucketOwnershipControls`."""
+        bucket = await self._buckets.open(ask)
+        ownership = ENFORCED if bucket.legacy else bucket.settings.ownership
+        if not ownership:
+            raise S3Error("OwnershipControlsNotFoundError", "the bucket has no ownership controls")
+        return xml("OwnershipControls", [("Rule", [("ObjectOwnership", ownership)])])
+
+    async def put_ownership(self, ask: Ask) -> Response:
+        """`PutBucketOwnershipControls`."""
+        rules = parse(await self._buckets.body(ask), "OwnershipControls").all("Rule")
+        ownership = rules[0].get("ObjectOwnership").strip() if rules else ""
+        bucket = await self._buckets.open(ask, writes=True)
+        check_ownership(ownership, await self._grants(bucket))
+        await write_setting(self._files, bucket, "ownership", ownership)
+        return Response()
+
+    async def remove_ownership(self, ask: Ask) -> Response:
+        """`DeleteBucketOwnershipControls`."""
+        bucket = await self._buckets.open(ask, writes=True)
+        await write_setting(self._files, bucket, "ownership", "")
+        return Response(status=204)
+
+    async def _grants(self, bucket: Admitted) -> grants.Grants:
+        return await grants.recorded(self._files, bucket.attr) or ()

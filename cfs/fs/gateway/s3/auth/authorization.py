@@ -1,0 +1,387 @@
+"""Decides whether a request may enter a bucket, and with whose credentials it runs.
+
+1. The limits of the access key and every Deny of the bucket's policy apply first.
+2. A request runs with its caller's credentials wherever those suffice. An anonymous one runs as
+   `nobody`, and only where a policy, an ACL or `--public` opens the bucket.
+3. An Allow that names the caller lends the credentials of the policy's author, so it grants at most
+   the author's own access. A policy without a recorded author lends nothing.
+4. An Allow for everybody, `--public` and ACL grants lend the credentials of the author or of the
+   bucket's owner, within the limits of `guests`.
+
+The file system then checks every step against the chosen credentials.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from cfs.core.api import s3
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_INO
+from cfs.core.meta.access import READ, SEARCH, WRITE, may_enter, permits
+from cfs.fs.gateway.s3.auth import actions, grants, guests, policy
+from cfs.fs.gateway.s3.auth.admitted import ABSENT, Admitted
+from cfs.fs.gateway.s3.auth.grants import Grants
+from cfs.fs.gateway.s3.auth.policy import Verdict
+from cfs.fs.gateway.s3.auth.policy_conditions import Values
+from cfs.fs.gateway.s3.auth.publication import is_published
+from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
+from cfs.fs.gateway.s3.objects.buckets import Buckets, visitor_of
+from cfs.fs.gateway.s3.objects.settings import PREFIX, read_settings
+from cfs.fs.gateway.s3.objects.tree import ITSELF, Found, Tree, Visitor, anew
+from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+
+_ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
+_PUBLISHED = {
+    "GetObject", "GetObjectAttributes", "GetObjectTagging", "ListBucket", "GetBucketLocation",
+}  # fmt: skip
+"""What `--public` opens: current objects and their listing."""
+_PERMISSIONS = {
+    "GetObject": grants.READ, "GetObjectAttributes": grants.READ,
+    "GetObjectAcl": grants.READ_ACP, "PutObjectAcl": grants.WRITE_ACP,
+    "GetBucketAcl": grants.READ_ACP, "PutBucketAcl": grants.WRITE_ACP,
+    **dict.fromkeys(actions.LISTINGS, grants.READ), **dict.fromkeys(actions.WRITES, grants.WRITE),
+}  # fmt: skip
+"""The permission of an ACL that allows an action."""
+
+Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
+"""Returns a key with its user's current groups."""
+
+
+class Visit(NamedTuple):
+    """What a request wants in a bucket."""
+
+    user: s3.Key | None
+    """None: the request is anonymous."""
+    key: bytes
+    action: str
+    """Empty: each key that the body names is authorized later."""
+    values: Values
+    """What the conditions of policies ask for."""
+    writes: bool = False
+    version: str = ""
+    """Of the object, if one is named."""
+    implied: tuple[str, ...] = ()
+    """Actions that it performs beside its own."""
+    expected_owner: str | None = None
+
+    @property
+    def needed(self) -> set[str]:
+        """The actions that a policy must allow; tags come with the right to write an object."""
+        implied = set(self.implied) - {"PutObjectTagging"}
+        return {self._of_version(action) for action in (self.action, *implied)}
+
+    @property
+    def actions(self) -> set[str]:
+        """The actions of which a policy must deny none."""
+        plain = {self.action, *self.implied}
+        return plain | {self._of_version(action) for action in plain}
+
+    def _of_version(self, action: str) -> str:
+        return actions.OF_VERSION.get(action, action) if self.version else action
+
+
+class Authorization:
+    """Admits requests to the buckets of one file system."""
+
+    def __init__(self, buckets: Buckets, tree: Tree, versions: Versions, refresh: Refresh) -> None:
+        self.files = tree.files
+        self.tree = tree
+        self.versions = versions
+        self.refresh = refresh
+        self._buckets = buckets
+
+    async def open(self, name: str, access: s3.Access, visit: Visit) -> Admitted:
+        """Admit a request to a bucket. Raises NoSuchBucket, AccessDenied."""
+        _check_key(name, visit)
+        found = await self._buckets.open(name, access, ITSELF)
+        attr = await self.files.getattr(found.ino)
+        settings = await read_settings(self.files, found.ino)
+        private = grants.XATTR in await self.files.listxattr(found.ino)
+        bucket = Admitted(
+            name, found.ino, visitor_of(visit.user), attr=attr, settings=settings, private=private,
+            legacy=not (access.private or private or settings.ownership),
+        )  # fmt: skip
+        if visit.expected_owner is not None and uid_of(visit.expected_owner, access) != attr.uid:
+            raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
+        if not visit.action:
+            return bucket
+        admitted = await self._admit(bucket, access, visit)
+        if any(one.path and one.name == name for one in access.buckets):
+            # Only a named user passes the directories above the bucket on another's behalf.
+            named = _verdict(bucket, access, visit) is Verdict.NAMED
+            await self._buckets.open(name, access, (admitted if named else bucket).visitor)
+        else:
+            may_enter(await self.files.getattr(ROOT_INO), bucket.visitor.caller)
+        return admitted
+
+    async def _admit(self, bucket: Admitted, access: s3.Access, visit: Visit) -> Admitted:
+        verdict = _verdict(bucket, access, visit)
+        caller = bucket.visitor.caller
+        is_owner = visit.user is not None and visit.user.uid == bucket.attr.uid
+        if caller is None or (is_owner and verdict is not Verdict.NAMED):
+            return bucket
+        return await anew(_Decision(self, bucket, access, visit, caller, verdict).make)
+
+
+class _Decision:
+    """Chooses the credentials of one request by a caller who is neither root nor the owner."""
+
+    def __init__(
+        self, authorization: Authorization, bucket: Admitted, access: s3.Access, visit: Visit,
+        caller: Caller, verdict: Verdict,
+    ) -> None:  # fmt: skip
+        self._authorization = authorization
+        self._files = authorization.files
+        self._tree = authorization.tree
+        self._bucket = bucket
+        self._access = access
+        self._visit = visit
+        self._caller = caller
+        self._verdict = verdict
+        self._uid = None if visit.user is None else visit.user.uid
+
+    async def make(self) -> Admitted:
+        """Return the bucket with the credentials to use. Raises AccessDenied."""
+        bucket, visit = self._bucket, self._visit
+        published = await self._is_published()
+        may_try = visit.user is not None or published or self._verdict is Verdict.EVERYBODY
+        # A grantee writes as the owner, so that the directories made for keys are the owner's.
+        if visit.action in actions.WRITES and (granted := await self._by_acl()):
+            return granted
+        if may_try and await self._suffices():
+            return bucket
+        if sponsored := await self._sponsored(published=published):
+            return sponsored
+        if may_try and await self._may_fail_by_itself():
+            return bucket
+        if visit.user is None:
+            message = f"sign the request: bucket {bucket.name} is not for everybody"
+        else:
+            message = f"user {visit.user.user} may not {visit.action} in bucket {bucket.name}"
+        raise S3Error("AccessDenied", message)
+
+    async def _sponsored(self, *, published: bool) -> Admitted | None:
+        author = await self._author()
+        if author is not None and self._verdict is Verdict.NAMED:
+            return replace(self._bucket, visitor=author, by_policy=True)
+        if author is not None and (guest := await self._as_guest(author)):
+            return replace(guest, by_policy=True)
+        if published and (guest := await self._as_guest(await self._owner())):
+            return guest
+        return await self._by_acl()
+
+    # --- the caller's own access
+
+    async def _suffices(self) -> bool:
+        """Tell whether the caller's own credentials allow the request."""
+        bucket, action = self._bucket, self._visit.action
+        try:
+            if action in actions.WRITES:
+                await self._check_writable()
+                return not await self._is_ignored(bucket.attr)
+            if action in _ON_OBJECT:
+                found = await self._look(bucket)
+                return found is None or await self._suffices_for(found.attr)
+        except FsError as error:
+            if error.errno not in {errno.EACCES, errno.EPERM}:
+                raise
+            return False
+        if action in actions.LISTINGS:
+            readable = permits(bucket.attr, self._caller, READ | SEARCH)
+            return readable and not await self._is_ignored(bucket.attr)
+        return self._uid == bucket.attr.uid
+
+    async def _suffices_for(self, attr: Attr) -> bool:
+        action = self._visit.action
+        if self._uid == attr.uid:
+            return True
+        if action in actions.OWNED or await self._is_ignored(attr):
+            return False
+        if action == "GetObjectAcl":
+            return await grants.recorded(self._files, attr) is None
+        return permits(attr, self._caller, WRITE if action in actions.TAGGINGS else READ)
+
+    async def _check_writable(self) -> None:
+        await self._tree.check_writable(self._bucket, self._visit.key or b"key")
+        found = await self._look(self._bucket) if self._visit.key else None
+        if found is not None:
+            await self._tree.check_removable(self._bucket, self._visit.key, found)
+
+    async def _may_fail_by_itself(self) -> bool:
+        """Tell whether the file system's own checks are enough to decide the request."""
+        bucket, action = self._bucket, self._visit.action
+        if action in _ON_OBJECT or not permits(bucket.attr, self._caller, SEARCH):
+            return False
+        if action in actions.LISTINGS or action in actions.WRITES:
+            return not await self._is_ignored(bucket.attr)
+        return not bucket.private and action != actions.BYPASS
+
+    async def _is_ignored(self, attr: Attr) -> bool:
+        """Tell whether the caller owes the permissions of an inode to a grant that is ignored."""
+        if self._bucket.has_acls and not self._bucket.settings.block.ignore_acls:
+            return False
+        public = grants.is_public(await grants.recorded(self._files, attr) or ())
+        return public and self._uid != attr.uid and not await self._is_granted(attr)
+
+    # --- borrowed access
+
+    async def _as_guest(self, sponsor: Visitor) -> Admitted | None:
+        """Admit the caller to what a public policy or `--public` opens."""
+        visit, guest = self._visit, self._caller
+        bucket = replace(self._bucket, visitor=sponsor)
+        want = READ | SEARCH if visit.action in actions.LISTINGS else SEARCH
+        if not await self._is_open(bucket.attr, want):
+            return None
+        if visit.action in {"ListBucket", "GetBucketLocation"}:
+            return replace(bucket, guest=guest)
+        if visit.action in actions.WRITES:
+            return bucket if await guests.may_write(self._tree, bucket, visit.key, guest) else None
+        if visit.action not in actions.READS | actions.TAGGINGS:
+            return None
+        if not await guests.may_reach(self._tree, bucket, visit.key, guest):
+            return None
+        found = await self._look(bucket)
+        if found is None:
+            return replace(bucket, only=ABSENT)
+        is_open = await self._is_open(found.attr, READ)
+        return replace(bucket, only=found.attr.ino) if is_open else None
+
+    async def _is_open(self, attr: Attr, want: int) -> bool:
+        """Tell whether nothing but an ACL set through S3 keeps a guest from an inode."""
+        if permits(attr, self._caller, want):
+            return True
+        return await grants.recorded(self._files, attr) is not None
+
+    async def _by_acl(self) -> Admitted | None:
+        """Admit the caller to what the ACL of the bucket or of the object grants."""
+        visit = self._visit
+        if not self._bucket.has_acls or visit.action not in _PERMISSIONS:
+            return None
+        if visit.action in _ON_OBJECT:
+            return await self._by_object_acl()
+        locks = {"PutObjectRetention", "PutObjectLegalHold"}.intersection(visit.implied)
+        if locks or not await self._is_granted(self._bucket.attr):
+            return None
+        if visit.action in actions.LISTINGS:
+            return self._bucket
+        bucket = replace(self._bucket, visitor=await self._owner())
+        if visit.action in actions.WRITES and (
+            visit.version or not await guests.may_write(self._tree, bucket, visit.key, self._caller)
+        ):
+            return None
+        return bucket
+
+    async def _by_object_acl(self) -> Admitted | None:
+        bucket = replace(self._bucket, visitor=await self._owner())
+        if not await self._is_open(bucket.attr, SEARCH):
+            return None
+        if not await guests.may_reach(self._tree, bucket, self._visit.key, self._caller):
+            return None
+        found = await self._look(bucket)
+        if found is None:  # only a caller who may list the bucket learns that a key is missing
+            lists = grants.allows(await self._grants(bucket.attr), self._uid, grants.READ)
+            return replace(bucket, only=ABSENT) if lists else None
+        if not await self._is_granted(found.attr):
+            return None
+        return replace(bucket, only=found.attr.ino)
+
+    async def _is_granted(self, attr: Attr) -> bool:
+        permission = _PERMISSIONS.get(self._visit.action, grants.FULL)
+        return grants.allows(await self._grants(attr), self._uid, permission)
+
+    async def _grants(self, attr: Attr) -> Grants:
+        """Return the recorded grants of an inode that the bucket's settings let count."""
+        found = await grants.recorded(self._files, attr) if self._bucket.has_acls else None
+        ignored = grants.GROUPS if self._bucket.settings.block.ignore_acls else ()
+        return tuple(grant for grant in found or () if grant.grantee not in ignored)
+
+    async def _is_published(self) -> bool:
+        bucket, visit = self._bucket, self._visit
+        if visit.action not in _PUBLISHED or visit.version or bucket.settings.block.restrict:
+            return False
+        return await is_published(self._files, self._access, bucket.name, bucket.ino)
+
+    async def _author(self) -> Visitor | None:
+        """Return the author of a policy that allows the request, while that user has a key."""
+        if self._verdict is Verdict.SILENT:
+            return None
+        uid = policy.author_of(self._bucket.settings)
+        key = None if uid is None else key_of_user(uid, self._access)
+        return None if key is None else visitor_of(await self._authorization.refresh(key))
+
+    async def _owner(self) -> Visitor:
+        attr = self._bucket.attr
+        key = key_of_user(attr.uid, self._access)
+        if key is not None:
+            return visitor_of(await self._authorization.refresh(key))
+        return Visitor(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
+
+    async def _look(self, bucket: Admitted) -> Found | None:
+        visit = self._visit
+        if not visit.version:
+            return await self._tree.look(bucket, visit.key)
+        try:
+            return await self._authorization.versions.locate(bucket, visit.key, visit.version)
+        except S3Error as error:
+            if error.name != "NoSuchVersion":
+                raise
+            return None
+
+
+def _check_key(name: str, visit: Visit) -> None:
+    """Hold a key to the buckets that it was granted. Raises AccessDenied."""
+    key = visit.user
+    if key is None or not key.grants:
+        return
+    granted = key.grants.get(name)
+    if granted is None or (visit.writes and granted != s3.WRITE):
+        what = "write to" if visit.writes else "read"
+        raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
+    if visit.action in actions.ADMINISTRATIVE:
+        raise limited_key(key, visit.action)
+
+
+def limited_key(key: s3.Key, what: str) -> S3Error:
+    """Return the error for a limited key that tries to widen access or weaken a protection."""
+    return S3Error(
+        "AccessDenied",
+        f"key {key.access} is limited to some buckets and may not {what}; use a key that was "
+        "made without --read and --write",
+    )
+
+
+def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
+    """Return how far the bucket's policy allows a request. Raises AccessDenied on a Deny.
+
+    The policy of a directory that was renamed or copied speaks of another bucket. What it would
+    deny is not known, so all is denied but mending it.
+    """
+    text, name = bucket.settings.policy, bucket.name
+    if not text:
+        return Verdict.SILENT
+    who = set() if visit.user is None else names_of(visit.user, access)
+    try:
+        verdicts = {
+            action: policy.judge(text, name, visit.key, action, who, visit.values)
+            for action in visit.actions
+        }
+    except S3Error as error:
+        if visit.action in actions.ON_POLICY and visit.user is not None:
+            return Verdict.SILENT
+        message = f"bucket {name} is shut by its policy ({error}): put another, or delete it"
+        raise S3Error("AccessDenied", message) from None
+    denied = sorted(action for action, verdict in verdicts.items() if verdict is Verdict.DENIED)
+    if denied:
+        message = f"the policy of bucket {name} denies {denied[0]}"
+        if visit.action in actions.ON_POLICY:
+            message += f"; root on a mount removes it: setfattr -x {PREFIX.decode()}policy BUCKET"
+        raise S3Error("AccessDenied", message)
+    verdict = min(verdicts[action] for action in visit.needed)
+    restricted = bucket.settings.block.restrict and policy.is_public(text, name)
+    return Verdict.SILENT if restricted and verdict is Verdict.EVERYBODY else verdict

@@ -1,0 +1,109 @@
+"""Refuses a new bucket policy unless every part of it can be evaluated.
+
+A Deny with a misspelt action or principal would deny nothing. Policies that are already stored are
+not checked again: they must keep denying what they denied.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from cfs.core.api.s3 import Access
+from cfs.fs.gateway.s3.auth import actions
+from cfs.fs.gateway.s3.auth.policy import (
+    ARN,
+    PRINCIPAL_KINDS,
+    Statement,
+    parse_policy,
+    principal_name,
+)
+from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, check_variables
+from cfs.fs.gateway.s3.auth.users import uid_of
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.wildcards import fits
+
+_VERSIONS = (LANGUAGE, "2008-10-17")
+_PRINCIPAL = re.compile(r"arn:aws:iam::[^:]*:(root|user/[^*?]+)|[^:/*?]+|\*")
+_ON_OBJECTS = tuple(f"s3:{action}".lower() for action in actions.ON_OBJECTS)
+_ON_BUCKETS = tuple(f"s3:{action}".lower() for action in actions.ON_BUCKETS)
+
+
+def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> None:
+    """Check a policy that is about to be stored. Raises MalformedPolicy.
+
+    Root, who makes the access keys, may name a user ahead of that user's first key.
+    """
+    statements = parse_policy(text, bucket)
+    try:
+        document = json.loads(text, object_pairs_hook=_without_repeats)
+    except (ValueError, RecursionError):
+        raise _malformed("a policy is JSON with a list named Statement") from None
+    unknown = sorted(set(document) - {"Version", "Id", "Statement"})
+    if unknown:
+        raise _malformed(f"the policy element {unknown[0]} is not supported")
+    if document.get("Version", LANGUAGE) not in _VERSIONS:
+        raise _malformed(f"Version is {' or '.join(_VERSIONS)}")
+    written = document["Statement"]
+    for one in written if isinstance(written, list) else [written]:
+        _check_principal(one["Principal"], access, by_root=by_root)
+        if not all(one.get("Condition", {}).values()):
+            raise _malformed("a condition operator needs at least one key")
+    for statement in statements:
+        _check_actions(statement)
+        for condition in statement.conditions:
+            condition.check()
+        compared = (said for condition in statement.conditions for said in condition.said)
+        for said in (*statement.resources, *compared):
+            check_variables(said)
+
+
+def _check_principal(principal: Any, access: Access, *, by_root: bool) -> None:
+    by_kind = principal if isinstance(principal, dict) else {"AWS": principal}
+    for kind, value in by_kind.items():
+        texts = [value] if isinstance(value, str) else value
+        if kind not in PRINCIPAL_KINDS or not texts:
+            raise _malformed(f"a principal lists users under {' or '.join(PRINCIPAL_KINDS)}")
+        for text in texts:
+            if not _PRINCIPAL.fullmatch(text):
+                raise _malformed(f"the principal {text} is no user, uid or access key")
+            name = principal_name(text)
+            known = name == "*" or uid_of(name, access) is not None
+            known = known or any(key.access == name for key in access.keys)
+            if not known and not (by_root and name == text):
+                raise _malformed(
+                    f"the principal {text} has no access key; name the user by uid, or see "
+                    "'cfs s3 key list'"
+                )
+
+
+def _check_actions(statement: Statement) -> None:
+    paths = [resource.removeprefix(ARN) for resource in statement.resources]
+    objects = statement.not_resources or any("/" in path or "*" in path for path in paths)
+    itself = statement.not_resources or any("/" not in path for path in paths)
+    applies = statement.not_actions
+    for pattern in statement.actions:
+        on_objects = any(fits(pattern, action) for action in _ON_OBJECTS)
+        on_buckets = any(fits(pattern, action) for action in _ON_BUCKETS)
+        if not (on_objects or on_buckets):
+            raise _malformed(f"{pattern} is no action on a bucket or an object, like s3:GetObject")
+        applies = applies or (on_objects and objects) or (on_buckets and itself)
+    if not applies:
+        raise _malformed(
+            f"{statement.actions[0]} applies to no resource of its statement: objects are "
+            f"{ARN}BUCKET/*, and the bucket is {ARN}BUCKET"
+        )
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in found:
+            raise _malformed(f"{name} occurs twice in one JSON object; merge the two")
+        found[name] = value
+    return found
+
+
+def _malformed(message: str) -> S3Error:
+    return S3Error("MalformedPolicy", message)

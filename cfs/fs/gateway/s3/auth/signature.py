@@ -1,0 +1,231 @@
+"""AWS Signature Version 4: who sent a request, and that nobody changed it.
+
+A signature stands in the `Authorization` header or, in a presigned address, in the query. It covers
+the method, the path, the query, the headers it names, and the digest that `x-amz-content-sha256`
+gives for the body (`payload` checks that the body has it). What is signed is the request as it
+means, not as it was written: paths and queries are decoded and encoded again in one way.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import lru_cache
+from urllib.parse import quote, unquote_to_bytes
+
+from cfs.fs.gateway.s3.auth import signature_v2
+from cfs.fs.gateway.s3.auth.signed import ALGORITHM, BLANKS, KeyOf, Query, Signed, known
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal, read_http_date
+from cfs.net.http.message import Request
+
+UNSIGNED = "UNSIGNED-PAYLOAD"
+SKEW_S = 15 * 60
+EXPIRES_S_MAX = 7 * 86_400
+_UNRESERVED = "-_.~"
+_STAMP = re.compile(r"\d{8}T\d{6}Z")
+_PLAIN = re.compile(r"[-_.~0-9A-Za-z]*")
+"""Is the same encoded and decoded, as most of a query is."""
+_GAPS = re.compile(" +")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Claim:
+    """What a request says of its signature."""
+
+    credential: str
+    signed_headers: str
+    signature: str
+    stamp: str
+    payload: str
+
+
+def parse_query(query: str) -> Query:
+    """Give names and values; bytes that are not UTF-8 as surrogates."""
+    pairs = []
+    for part in query.split("&") if query else ():
+        name, _, value = part.partition("=")
+        pairs.append((_decoded(name), _decoded(value)))
+    return pairs
+
+
+def _decoded(text: str) -> str:
+    if _PLAIN.fullmatch(text):
+        return text
+    return unquote_to_bytes(text.replace("+", " ")).decode("utf-8", "surrogateescape")
+
+
+def verify(
+    request: Request, query: Query, key_of: KeyOf, now_s: float, path: str = ""
+) -> Signed | None:
+    """Check the signature of a request; None when it has none. Raises S3Error.
+
+    `path`: as it would be with the bucket in it, if it is not.
+    """
+    values = dict(query)
+    header = request.headers.get("authorization", "")
+    if header:
+        if "X-Amz-Signature" in values:
+            raise S3Error("InvalidArgument", "a request is signed by header or by query, not both")
+        claim = _from_header(header, request.headers)
+        _check_skew(claim.stamp, now_s)
+    elif "X-Amz-Algorithm" in values or "X-Amz-Signature" in values:
+        claim = _from_query(values, request.headers)
+        _check_expiry(claim.stamp, values["X-Amz-Expires"], now_s)
+        query = [pair for pair in query if pair[0] != "X-Amz-Signature"]
+    elif "AWSAccessKeyId" in values:
+        return signature_v2.verify(request, query, key_of, now_s, path or request.path)
+    else:
+        return None
+    return _check(request, query, claim, key_of)
+
+
+def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Signed:
+    access, _, scope = claim.credential.partition("/")
+    parts = scope.split("/")
+    if len(parts) != 4 or parts[2:] != ["s3", "aws4_request"] or parts[0] != claim.stamp[:8]:
+        raise S3Error(
+            "AuthorizationHeaderMalformed",
+            f"the credential is ACCESS/DATE/REGION/s3/aws4_request, not {claim.credential}",
+        )
+    names = claim.signed_headers.split(";")
+    signed = set(names)
+    if len(signed) < len(names):  # each would put its value into what is signed once more
+        raise S3Error("SignatureDoesNotMatch", "SignedHeaders names each header once")
+    if "host" not in signed:
+        raise S3Error("SignatureDoesNotMatch", "the header host is to be signed")
+    unsigned = [n for n in request.headers if n.startswith("x-amz-") and n not in signed]
+    if unsigned:
+        raise S3Error("AccessDenied", f"the header {unsigned[0]} is not signed")
+    key = known(key_of, access)
+    canonical = "\n".join(
+        (
+            request.method,
+            quote(unquote_to_bytes(request.path), safe="/" + _UNRESERVED),
+            "&".join(f"{n}={v}" for n, v in sorted((_encoded(n), _encoded(v)) for n, v in query)),
+            *(f"{n}:{_GAPS.sub(' ', request.headers.get(n, '').strip(BLANKS))}" for n in names),
+            "",
+            claim.signed_headers,
+            claim.payload,
+        )
+    )
+    digest = hashlib.sha256(canonical.encode("latin-1")).hexdigest()
+    text = f"{ALGORITHM}\n{claim.stamp}\n{scope}\n{digest}"
+    own = signing_key(key.secret, *parts[:2])
+    right = hmac.new(own, text.encode("utf-8", "surrogateescape"), hashlib.sha256).hexdigest()
+    if not hmac.compare_digest(right.encode(), claim.signature.encode()):
+        raise S3Error(
+            "SignatureDoesNotMatch",
+            "the signature is not what this request gives: check the secret key, and that no "
+            "proxy changes the path or the header host",
+            AWSAccessKeyId=access, StringToSign=text, CanonicalRequest=canonical,
+        )  # fmt: skip
+    return Signed(key=key, signature=right, signing_key=own, stamp=claim.stamp, scope=scope)
+
+
+def _from_header(header: str, headers: Mapping[str, str]) -> _Claim:
+    algorithm, _, rest = header.partition(" ")
+    if algorithm == "AWS":
+        raise _old_version()
+    if algorithm != ALGORITHM:
+        raise S3Error("InvalidRequest", f"sign with {ALGORITHM}, not {algorithm}")
+    fields = dict(part.strip().partition("=")[::2] for part in rest.split(","))
+    stamp = headers.get("x-amz-date") or _stamp_of(headers.get("date", ""))
+    payload = headers.get("x-amz-content-sha256")
+    if payload is None:
+        raise S3Error("InvalidRequest", "the header x-amz-content-sha256 is missing")
+    try:
+        return _Claim(
+            credential=fields["Credential"],
+            signed_headers=fields["SignedHeaders"],
+            signature=fields["Signature"],
+            stamp=stamp,
+            payload=payload,
+        )
+    except KeyError as error:
+        message = f"the header authorization lacks {error.args[0]}"
+        raise S3Error("AuthorizationHeaderMalformed", message) from None
+
+
+def _from_query(values: Mapping[str, str], headers: Mapping[str, str]) -> _Claim:
+    if values.get("X-Amz-Algorithm") != ALGORITHM:
+        raise S3Error("AuthorizationQueryParametersError", f"X-Amz-Algorithm is to be {ALGORITHM}")
+    for name in ("Credential", "SignedHeaders", "Signature", "Date", "Expires"):
+        if f"X-Amz-{name}" not in values:
+            message = f"the query lacks X-Amz-{name}"
+            raise S3Error("AuthorizationQueryParametersError", message)
+    claim = _Claim(
+        credential=values["X-Amz-Credential"],
+        signed_headers=values["X-Amz-SignedHeaders"],
+        signature=values["X-Amz-Signature"],
+        stamp=values["X-Amz-Date"],
+        payload=values.get("X-Amz-Content-Sha256", headers.get("x-amz-content-sha256", UNSIGNED)),
+    )
+    if not (claim.signed_headers + claim.signature + claim.payload).isascii():
+        message = "X-Amz-SignedHeaders, X-Amz-Signature and X-Amz-Content-Sha256 are ASCII"
+        raise S3Error("AuthorizationQueryParametersError", message)
+    return claim
+
+
+def _check_skew(stamp: str, now_s: float) -> None:
+    if abs(_seconds(stamp) - now_s) > SKEW_S:
+        raise S3Error(
+            "RequestTimeTooSkewed",
+            "the clocks of client and gateway are more than 15 minutes apart",
+            RequestTime=stamp,
+            ServerTime=f"{datetime.fromtimestamp(now_s, UTC):%Y-%m-%dT%H:%M:%SZ}",
+            MaxAllowedSkewMilliseconds=str(SKEW_S * 1000),
+        )
+
+
+def _check_expiry(stamp: str, expires: str, now_s: float) -> None:
+    valid_s = read_decimal(expires)
+    if valid_s is None or not 0 < valid_s <= EXPIRES_S_MAX:
+        message = f"X-Amz-Expires is 1 to {EXPIRES_S_MAX} seconds"
+        raise S3Error("AuthorizationQueryParametersError", message)
+    begun = _seconds(stamp)
+    if now_s < begun - SKEW_S:
+        raise S3Error("AccessDenied", "the address is not valid yet")
+    if now_s > begun + valid_s:
+        raise S3Error("AccessDenied", "Request has expired")
+
+
+def _seconds(stamp: str) -> float:
+    if not _STAMP.fullmatch(stamp):
+        raise S3Error("AccessDenied", "a signed request has its time in x-amz-date or date")
+    try:
+        return datetime.fromisoformat(stamp).timestamp()
+    except ValueError:
+        raise S3Error("AccessDenied", f"{stamp} is no time") from None
+
+
+def _stamp_of(date: str) -> str:
+    """Give the header `date` as a stamp, or as it is."""
+    moment = read_http_date(date)
+    return date if moment is None else f"{moment:%Y%m%dT%H%M%SZ}"
+
+
+def _encoded(text: str) -> str:
+    if _PLAIN.fullmatch(text):
+        return text
+    return quote(text.encode("utf-8", "surrogateescape"), safe=_UNRESERVED)
+
+
+@lru_cache(maxsize=1024)
+def signing_key(secret: str, date: str, region: str) -> bytes:
+    """Give what requests of a day are signed with."""
+    key = b"AWS4" + secret.encode()
+    for part in (date, region, "s3", "aws4_request"):
+        key = hmac.new(key, part.encode("utf-8", "surrogateescape"), hashlib.sha256).digest()
+    return key
+
+
+def _old_version() -> S3Error:
+    return S3Error(
+        "InvalidRequest",
+        f"signatures of version 2 are not taken: have the client sign with {ALGORITHM}",
+    )

@@ -1,0 +1,30 @@
+"""Users as policies and ACLs name them: by uid, or by the user name of an access key."""
+
+from __future__ import annotations
+
+from cfs.core.api.s3 import Access, Key
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal
+
+UID_MAX = (1 << 32) - 2
+
+
+def uid_of(name: str, access: Access) -> int | None:
+    """Return the uid that a number or a user name stands for; None if it is unknown."""
+    number = read_decimal(name)
+    if number is not None:
+        return number if number <= UID_MAX else None
+    return next((key.uid for key in access.keys if key.user == name), None)
+
+
+def key_of_user(uid: int, access: Access) -> Key | None:
+    """Return a user's newest access key, for the name and the groups that it carries."""
+    return next((key for key in reversed(access.keys) if key.uid == uid), None)
+
+
+def names_of(key: Key, access: Access) -> set[str]:
+    """Return every principal that stands for the holder of a key.
+
+    The names on the user's other keys count too: a key made by uid must not escape a Deny by name.
+    """
+    aliases = {other.user for other in access.keys if other.uid == key.uid}
+    return {key.access, key.user, str(key.uid), *aliases}

@@ -1,0 +1,220 @@
+"""Removes objects and uploads whose time is over by the rules of their bucket (`settings`).
+
+Every gateway looks at all buckets now and then. Whoever finds one that nobody has swept for a day
+notes that he does so now, and sweeps it; two that do it at once do no harm.
+
+A rule is applied with the credentials of the user who set it, and skips what that user may not
+remove. An object's age counts from its arrival (`notes.arrival_ns`), a noncurrent version's from
+the arrival of the next one.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+
+import structlog
+import trio
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import CfsError
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.callers import NOBODY
+from cfs.fs.gateway.s3.auth.access import AccessTable
+from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
+from cfs.fs.gateway.s3.objects.listing import Entry, Lister, Page, Wish
+from cfs.fs.gateway.s3.objects.metadata import Notes, arrival_ns, read_notes, size_of
+from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings, write_setting
+from cfs.fs.gateway.s3.objects.tree import Bucket, Found, Tree, Visitor, unless
+from cfs.fs.gateway.s3.objects.uploads import Uploads
+from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.net.ports import WallClock
+
+LOOK_S = 600.0
+SWEEP_MS = DAY_MS
+ROOT = Visitor(0, 0, None)
+
+_LOG = structlog.get_logger()
+
+
+class _Young(Exception):
+    """The time of an object is not over."""
+
+
+class Expiry:
+    """Looks after the buckets of one file system."""
+
+    def __init__(
+        self, *, tree: Tree, buckets: Buckets, uploads: Uploads, versions: Versions,
+        access: AccessTable,
+        clock: WallClock,
+    ) -> None:  # fmt: skip
+        self._tree = tree
+        self._files: Files = tree.files
+        self._buckets = buckets
+        self._uploads = uploads
+        self._versions = versions
+        self._access = access
+        self._clock = clock
+
+    async def run(self) -> None:
+        """Sweep what is due, for ever."""
+        while True:
+            await trio.sleep(LOOK_S)
+            try:
+                await self.look()
+            except CfsError as error:
+                _LOG.warning("s3_expiry_failed", error=str(error))
+
+    async def look(self) -> None:
+        """Sweep every bucket that has rules and was not swept for a day. Raises the error tree."""
+        now_ms = self._clock.time_ns() // 1_000_000
+        for listed in await self._buckets.all(self._access.table):
+            try:
+                await self._sweep(listed, now_ms)
+            except CfsError as error:
+                _LOG.warning("s3_expiry_failed", bucket=listed.name, error=str(error))
+
+    async def _sweep(self, listed: Listed, now_ms: int) -> None:
+        settings = await read_settings(self._files, listed.ino)
+        rules = [rule for rule in settings.expiry if rule.enabled]
+        if not rules or now_ms - settings.swept_ms < SWEEP_MS:
+            return
+        await write_setting(self._files, Bucket(listed.name, listed.ino, ROOT), "swept_ms", now_ms)
+        removed = 0
+        for rule in rules:
+            try:
+                removed += await self._apply(listed, rule, now_ms)
+            except CfsError as error:
+                _LOG.warning("s3_expiry_failed", bucket=listed.name, rule=rule.id, error=str(error))
+        await self._files.sync_names()
+        _LOG.info("s3_bucket_swept", bucket=listed.name, removed=removed)
+
+    async def _apply(self, listed: Listed, rule: ExpiryRule, now_ms: int) -> int:
+        author = self._author(rule, listed.attr)
+        bucket = await self._buckets.open_as(listed.name, self._access.table, author)
+        if bucket is None or bucket.ino != listed.ino:
+            return 0
+        removed = 0
+        if rule.uploads_days:
+            removed += await self._end_uploads(bucket, rule, now_ms)
+        if rule.versions_days or rule.markers:
+            async for page in self._pages(bucket, rule, versions=True):
+                for key in page.with_history:
+                    with _skipping():
+                        removed += await self._forget(bucket, key, rule, now_ms)
+        if (rule.days or rule.date_ms) and rule.date_ms <= now_ms:
+            removed += await self._remove(bucket, rule, now_ms)
+        return removed
+
+    def _author(self, rule: ExpiryRule, directory: Attr) -> Visitor:
+        """Return the user who set a rule; for a rule of an earlier release, the bucket's owner."""
+        author = rule.author
+        if author is None:
+            known = (key for key in self._access.table.keys if key.uid == directory.uid)
+            credentials = (Caller(key.uid, key.gid, key.groups) for key in known)
+            author = next(credentials, Caller(directory.uid, NOBODY))
+        return Visitor(author.uid, author.gid, author if author.uid else None)
+
+    async def _pages(
+        self, bucket: Bucket, rule: ExpiryRule, *, versions: bool = False
+    ) -> AsyncIterator[Page]:
+        lister = Lister(self._tree)
+        wish = Wish(prefix=rule.prefix.encode(), going_on=True, versions=versions)
+        while True:
+            page = await lister.page(bucket, wish)
+            yield page
+            if not page.last:
+                return
+            wish = wish._replace(after=page.last)
+
+    async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
+        async def check(key: bytes, found: Found | Entry) -> None:
+            attr = found.attr
+            if not stat.S_ISREG(attr.mode):
+                raise _Young
+            notes = await read_notes(self._files, attr)
+            age_ms = now_ms - arrival_ns(attr, notes, bucket.name, key) // 1_000_000
+            if (rule.days and age_ms < rule.days * DAY_MS) or not _fits(attr, notes, rule):
+                raise _Young
+
+        removed = 0
+        async for page in self._pages(bucket, rule):
+            for entry in page.entries:
+                if rule.days and now_ms - entry.attr.btime_ns // 1_000_000 < rule.days * DAY_MS:
+                    continue
+                with _skipping():
+                    await check(entry.key, entry)
+                    if await self._tree.look(bucket, entry.key) is not None:
+                        # checked again: the object may be another than was listed
+                        await self._versions.remove(bucket, entry.key, partial(check, entry.key))
+                        removed += 1
+        return removed
+
+    async def _forget(self, bucket: Bucket, key: bytes, rule: ExpiryRule, now_ms: int) -> int:
+        """Remove the versions of a key that were replaced long ago.
+
+        The marker of an object that is removed is no older version. It goes when it is the last.
+        """
+
+        async def check(found: Found) -> None:  # one that came back is young again
+            if not found.older:
+                raise _Young
+
+        found = await self._tree.look(bucket, key)
+        versions = await self._versions.of(bucket, key, found.attr.ino if found else 0)
+        if not versions:
+            return 0
+        removed = versions[0].notes.deleted and found is None
+        older = versions[1:] if removed else versions
+        if found is not None:
+            since_ns = arrival_ns(
+                found.attr, await read_notes(self._files, found.attr), bucket.name, key
+            )
+        else:  # a program removed the object at an unknown time, unless there is a marker
+            since_ns = versions[0].attr.btime_ns if removed else now_ms * 1_000_000
+        gone = 0
+        for number, version in enumerate(older if rule.versions_days else ()):
+            is_over = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
+            since_ns = min(since_ns, arrival_ns(version.attr, version.notes, bucket.name, key))
+            if (
+                is_over
+                and number >= rule.versions_kept
+                and _fits(version.attr, version.notes, rule)
+            ):
+                with _skipping():
+                    await self._versions.remove_version(bucket, key, version.id, check)
+                    gone += 1
+        if rule.markers and removed and gone == len(older):
+            await self._versions.remove_version(bucket, key, versions[0].id)
+            gone += 1
+        return gone
+
+    async def _end_uploads(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
+        ended = 0
+        for upload in await self._uploads.all(bucket):
+            age_ms = now_ms - upload.directory.btime_ns // 1_000_000
+            prefix = rule.prefix.encode()
+            if upload.key.startswith(prefix) and age_ms >= rule.uploads_days * DAY_MS:
+                with _skipping():
+                    await self._uploads.abort(bucket, upload)
+                    ended += 1
+        return ended
+
+
+@contextmanager
+def _skipping() -> Iterator[None]:
+    """Pass over what is too young, has gone, or may not be removed by the rule's author."""
+    with suppress(_Young), unless(errno.ENOENT, errno.EACCES, errno.EPERM):
+        yield
+
+
+def _fits(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
+    """Tell whether a rule is about an object or version of its size and tags."""
+    size = size_of(attr)
+    if size <= rule.larger > 0 or size >= rule.smaller > 0 or (rule.not_empty and not size):
+        return False
+    return rule.tags.items() <= notes.tags.items()

@@ -1,0 +1,63 @@
+"""The marks that say what an empty directory means to S3.
+
+An empty directory without a mark is an object whose key ends with `/`. The attribute `FOLDER` marks
+a directory that is only a prefix, and its value says whether the gateway may remove it:
+
+    a fingerprint   the gateway made it for a key, and removes it with the last key in it, unless
+                    its owner, group, mode or ACLs have changed since
+    `1`             the same without a fingerprint, as earlier releases write it
+    `emptied`       a program made it and S3 deleted its last file: it stays, but is not listed
+
+`KEPT` marks a directory that was an object when S3 stored a key in it. It is one again afterwards.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from cfs.core.api.meta import Attr
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.objects.metadata import FOLDER
+
+KEPT = b"user.s3.kept"
+_EMPTIED = b"emptied"
+_WITHOUT_FINGERPRINT = b"1"
+
+
+async def is_prefix(files: Files, ino: int) -> bool:
+    """Tell whether a directory is no object even when it is empty."""
+    return FOLDER in await files.listxattr(ino)
+
+
+async def is_disposable(files: Files, attr: Attr) -> bool:
+    """Tell whether removing a directory loses nothing that a user has set."""
+    mark = await files.find_xattr(attr.ino, FOLDER)
+    if mark == _WITHOUT_FINGERPRINT:
+        return attr.mode & 0o1777 == 0o755 and not attr.acl
+    return mark == _fingerprint(attr)
+
+
+async def mark_made(files: Files, attr: Attr) -> None:
+    """Mark a directory that the gateway has just made."""
+    await files.setxattr(attr.ino, FOLDER, _fingerprint(attr))
+
+
+async def mark_kept(files: Files, attr: Attr) -> None:
+    """Mark a directory that is about to get a key, if it is an object now."""
+    if not attr.size and not await _is_marked(files, attr):
+        await files.setxattr(attr.ino, KEPT, b"1")
+
+
+async def mark_emptied(files: Files, attr: Attr) -> None:
+    """Keep a directory from becoming an object because S3 deleted its last file."""
+    if not await _is_marked(files, attr):
+        await files.setxattr(attr.ino, FOLDER, _EMPTIED)
+
+
+async def _is_marked(files: Files, attr: Attr) -> bool:
+    return not {FOLDER, KEPT}.isdisjoint(await files.listxattr(attr.ino))
+
+
+def _fingerprint(attr: Attr) -> bytes:
+    rights = b"%o %d %d %d " % (attr.mode, attr.uid, attr.gid, len(attr.acl))
+    return hashlib.sha256(rights + attr.acl + attr.default_acl).hexdigest()[:16].encode()

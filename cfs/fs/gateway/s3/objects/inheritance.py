@@ -1,0 +1,57 @@
+"""The owner, group, mode and ACL of a file that the gateway stores.
+
+A file that replaces another gets the other's mode and ACL. It also keeps owner and group if the
+user could have overwritten the old file in place, as `cp` does. A new file gets what its directory
+passes on, even when it is stored in a hidden area. Parts and delete markers are private.
+"""
+
+from __future__ import annotations
+
+import stat
+
+from msgspec.structs import replace
+
+from cfs.core.api.meta import Attr, MakeOrphan
+from cfs.core.meta import access, acl, change
+from cfs.fs.client.files import Files
+from cfs.fs.client.inodes.xattr_names import access_list
+from cfs.fs.gateway.s3.objects.tree import UMASK, Spot
+
+MODE = 0o666
+PRIVATE = 0o600
+
+
+def first_mode(spot: Spot, there: Attr | None) -> int:
+    """Return the mode to create a file with, before the umask: never wider than it will be."""
+    return MODE if there is None and spot.route is not None else PRIVATE
+
+
+async def settle(files: Files, attr: Attr, spot: Spot, there: Attr | None) -> None:
+    """Set the permissions of a file that the gateway has just made; it replaces `there`."""
+    wanted = _wanted(attr, spot, there)
+    if (wanted.uid, wanted.gid) != (attr.uid, attr.gid):
+        await files.setattr(attr.ino, uid=wanted.uid, gid=wanted.gid)
+    if wanted.acl and (wanted.acl, wanted.mode) != (attr.acl, attr.mode):
+        await files.setxattr(attr.ino, acl.ACCESS, access_list(wanted, acl.ACCESS))
+        return
+    if attr.acl and not wanted.acl:
+        await files.removexattr(attr.ino, acl.ACCESS)
+    if wanted.mode != attr.mode:
+        await files.setattr(attr.ino, mode=stat.S_IMODE(wanted.mode))
+
+
+def _wanted(attr: Attr, spot: Spot, there: Attr | None) -> Attr:
+    if spot.route is None:
+        return attr
+    owner = spot.owner
+    op = MakeOrphan(
+        parent=spot.parent, mode=stat.S_IFREG | MODE, uid=owner.uid, gid=owner.gid, umask=UMASK
+    )
+    new = replace(attr, **change.inherit(spot.route.guard, op))
+    if there is None:
+        return new
+    new = replace(new, mode=stat.S_IFREG | there.mode & 0o777, acl=there.acl)
+    if owner.caller is None or access.permits(there, owner.caller, access.WRITE):
+        return replace(new, uid=there.uid, gid=there.gid)
+    keeps_group = owner.uid == there.uid or access.in_group(owner.caller, there.gid)
+    return replace(new, gid=there.gid) if keeps_group else new

@@ -1,0 +1,92 @@
+r"""How keys map to file names, and the names used for keys that cannot be paths.
+
+A key is the path of a file below its bucket's directory. That holds for all that people usually
+call an object, and not for some keys that S3 allows: with an empty part (`a//b`, `a/`), `.` or
+`..`, a part of more than 255 bytes, and `a` beside `a/b`. Those are stored *aside*, in a hidden
+area (`areas`), under the rest of the key that follows the area's directory:
+
+    keys/=REST           the rest, quoted as in a URL
+    keys/+PIECE/=REST    a longer one, in pieces of `PIECE` characters
+    versions/=REST/ID    noncurrent versions and delete markers, see `versions`
+    uploads/ID/          multipart uploads, see `uploads`
+
+Keys are UTF-8 and file names need not be. A byte that is not valid UTF-8 appears in the key as the
+private-use character U+EF00 plus its value.
+"""
+
+from __future__ import annotations
+
+from urllib.parse import quote, unquote_to_bytes
+
+from cfs.core.api import annex
+from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+
+ASIDE = b".s3"
+"""The area of a whole bucket, below level 4."""
+KEYS = b"keys"
+UPLOADS = annex.UPLOADS
+OLDER = b"versions"
+UNFINISHED = b".s3~"
+KEY_BYTES_MAX = 1024
+MORE = b"+"
+"""Begins a name behind which the key goes on."""
+END = b"="
+"""Begins the name with which a key ends."""
+PIECE = 240
+"""Characters of a quoted key in one name: less than a name may have."""
+_TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
+_TO_NAME = {shown: escaped for escaped, shown in _TO_KEY.items()}
+
+
+def is_ours(name: bytes) -> bool:
+    """Tell whether a name is the gateway's own: no object and no part of a key."""
+    return name in {ASIDE, annex.ANNEX} or name.startswith(UNFINISHED)
+
+
+def is_part(name: bytes) -> bool:
+    """Tell whether a part of a key can name a file or directory."""
+    return (
+        0 < len(name) <= NAME_BYTES_MAX
+        and name not in DOTS
+        and name != SNAPSHOTS
+        and not is_ours(name)
+        and b"\0" not in name
+    )
+
+
+def parts_of(key: bytes) -> list[bytes]:
+    """Split a key at its slashes. Raises KeyTooLongError, InvalidArgument."""
+    if not key:
+        raise S3Error("InvalidArgument", "the request names no key")
+    if len(key) > KEY_BYTES_MAX:
+        raise S3Error("KeyTooLongError", f"a key has at most {KEY_BYTES_MAX} bytes")
+    return key.split(b"/")
+
+
+def part_of(name: bytes) -> bytes:
+    """Return a file name as it appears in keys."""
+    if name.isascii():
+        return name
+    return name.decode("utf-8", "surrogateescape").translate(_TO_KEY).encode()
+
+
+def name_of(part: bytes) -> bytes:
+    """Return the file name that is not UTF-8 and appears as `part`, or else `part` itself."""
+    if part.isascii():
+        return part
+    text = part.decode("utf-8", "surrogateescape")
+    name = text.translate(_TO_NAME).encode("utf-8", "surrogateescape")
+    return name if part_of(name) == part else part
+
+
+def names_aside(rest: bytes) -> list[bytes]:
+    """Return the names that lead to the rest of a key, from `keys` or `versions`."""
+    quoted = quote(rest, safe="").encode()
+    pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
+    return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]
+
+
+def key_aside(names: list[bytes]) -> bytes:
+    """Return the rest of a key; the inverse of `names_aside`."""
+    return unquote_to_bytes(b"".join(name[1:] for name in names))

@@ -1,0 +1,55 @@
+"""The background task that migrates buckets from `.s3` to annexes (`relocation`).
+
+It passes over all buckets when the gateway starts, when the cluster reaches level 4, and from time
+to time: restoring an old snapshot brings `.s3` back. Below level 4 a pass only closes `.s3` to
+other users.
+"""
+
+from __future__ import annotations
+
+import structlog
+import trio
+
+from cfs.core.errors import CfsError
+from cfs.fs.gateway.s3.auth.access import AccessTable
+from cfs.fs.gateway.s3.objects.buckets import Buckets
+from cfs.fs.gateway.s3.objects.relocation import Relocation
+from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
+
+LOOK_S = 5.0
+"""Between looks at the cluster's level, which cost no request."""
+AGAIN_S = 600.0
+
+_LOG = structlog.get_logger()
+
+
+class Migration:
+    """Migrates the buckets of one file system."""
+
+    def __init__(self, tree: Tree, buckets: Buckets, access: AccessTable) -> None:
+        self._tree = tree
+        self._buckets = buckets
+        self._access = access
+
+    async def run(self) -> None:
+        """Pass over the buckets whenever that is due, for ever."""
+        annexes = self._tree.files.annexes
+        while True:
+            available, due = annexes.available, trio.current_time() + AGAIN_S
+            try:
+                await self.look()
+            except CfsError as error:
+                _LOG.warning("s3_migration_failed", error=str(error))
+            while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
+                await trio.sleep(LOOK_S)
+
+    async def look(self) -> None:
+        """Pass over all buckets once. Raises the error tree."""
+        for listed in await self._buckets.all(self._access.table):
+            bucket = Bucket(listed.name, listed.ino, ITSELF)
+            try:
+                found = await self._tree.areas.legacy(bucket) is not None
+                if found and await Relocation(self._tree).migrate(bucket):
+                    _LOG.info("s3_bucket_migrated", bucket=bucket.name)
+            except CfsError as error:
+                _LOG.warning("s3_migration_failed", bucket=bucket.name, error=str(error))

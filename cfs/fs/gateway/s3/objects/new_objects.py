@@ -1,0 +1,93 @@
+"""The owner and the permissions of an object that a request stores.
+
+The decision is made, and a forbidden ACL refused, before the body is read. It is applied to the new
+file before that holds any data or has its final name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from cfs.core.api.meta import Attr
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth import canned, grants
+from cfs.fs.gateway.s3.auth.admitted import ENFORCED, PREFERRED, Admitted
+from cfs.fs.gateway.s3.auth.authorization import limited_key
+from cfs.fs.gateway.s3.auth.grants import FULL, OWNER, PRIVATE, Grant, Grants
+from cfs.fs.gateway.s3.objects import locks
+from cfs.fs.gateway.s3.objects.tree import Goal, busy
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.request import Ask
+
+
+def check_grants(ask: Ask, bucket: Admitted, wanted: Grants, before: Grants = ()) -> None:
+    """Refuse grants that the bucket or the access key does not permit. Raises S3Error."""
+    owners = {OWNER, str(bucket.attr.uid)}
+    shared = {grant for grant in wanted if grant.grantee not in owners}
+    if shared and not bucket.has_acls:
+        raise canned.not_supported()
+    if bucket.settings.block.block_acls and grants.is_public(shared):
+        raise S3Error(
+            "AccessDenied", f"the public access block of bucket {bucket.name} forbids public ACLs"
+        )
+    if ask.user is not None and ask.user.grants and not shared <= set(before):
+        raise limited_key(ask.user, "grant access to others")
+
+
+@dataclass(frozen=True, slots=True)
+class NewObject:
+    """What one request asks for."""
+
+    files: Files
+    bucket: Admitted
+    uid: int
+    gid: int
+    wanted: Grants | None
+    """None: the request names no ACL."""
+
+    @classmethod
+    def of(cls, files: Files, ask: Ask, bucket: Admitted, headers: Mapping[str, str]) -> NewObject:
+        """Read the ACL of `headers`. Raises S3Error."""
+        if not bucket.has_acls and canned.shares(headers):
+            raise canned.not_supported()
+        ownership = bucket.settings.ownership
+        offered = ownership == PREFERRED and headers.get(canned.HEADER) == canned.FOR_BUCKET_OWNER
+        owner = bucket.attr if ownership == ENFORCED or offered else ask.user or bucket.visitor
+        wanted = canned.from_headers(headers, ask.access, owner.uid, bucket.attr.uid)
+        check_grants(ask, bucket, wanted or ())
+        return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
+
+    def at(self, goal: Goal) -> Goal:
+        """Return the goal, with the step that sets owner and permissions."""
+        return goal._replace(prepare=self._prepare)
+
+    async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:
+        bucket = self.bucket
+        wanted = self.wanted if self.wanted is not None else await self._default(attr, replaced)
+        keeps_owner = replaced is not None and wanted is None
+        if attr.uid != self.uid and (not keeps_owner or bucket.settings.ownership == ENFORCED):
+            gid = self.gid if attr.gid == bucket.visitor.gid else attr.gid  # else it is inherited
+            attr = await self.files.setattr(attr.ino, uid=self.uid, gid=gid)
+        if wanted is None:
+            return
+        # Unless the owner chose otherwise, the bucket's owner keeps access to what others store.
+        unasked = self.wanted is None or bucket.by_policy
+        if unasked and not bucket.settings.ownership and self.uid != bucket.attr.uid:
+            wanted = tuple(dict.fromkeys((*wanted, Grant(str(bucket.attr.uid), FULL))))
+        if not await grants.apply(self.files, attr, wanted, None):
+            raise busy()
+
+    async def _default(self, attr: Attr, replaced: Attr | None) -> Grants | None:
+        """Return the ACL of an object whose request names none; None leaves it to POSIX."""
+        if self.bucket.legacy:
+            return None
+        if replaced is not None:
+            return None if await grants.recorded(self.files, replaced) is None else PRIVATE
+        inherits = attr.acl or self.bucket.attr.default_acl
+        return PRIVATE if self.bucket.private and not inherits else None
+
+
+def deferred(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that a multipart upload keeps until it is completed."""
+    return {n: v for n, v in headers.items() if canned.asks_for_acl([n]) or n in locks.HEADERS}

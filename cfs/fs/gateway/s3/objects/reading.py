@@ -1,0 +1,125 @@
+"""Giving objects out: whole, or a range, piece by piece as the reader takes them.
+
+A file that a program changes in place while it is read fails the download: every piece that is
+sent belongs to the version that the response's headers describe.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from contextlib import aclosing
+from typing import NamedTuple
+
+import trio
+
+from cfs.core.api.meta import Attr
+from cfs.core.errors import FsError
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.objects.metadata import size_of
+from cfs.fs.gateway.s3.objects.tree import Found, Visitor
+from cfs.fs.gateway.s3.protocol import digests
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.net.http.message import Buffer, Pieces
+from cfs.net.ports import Threads
+
+PIECE_BYTES = 1 << 20
+SUMMED_BYTES_MAX = 5 << 30
+"""Of an object that is read while its client waits; AWS copies no larger one at once."""
+_RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})\s*)?-\s*([0-9]{0,30})")
+_EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
+
+
+class Span(NamedTuple):
+    """Bytes `[start, stop)`."""
+
+    start: int
+    stop: int
+
+
+def parse_range(header: str | None, size: int) -> Span | None:
+    """Read the header `range`; None: the whole is meant. Raises InvalidRange.
+
+    Several ranges, and what is none, count as none: RFC 9110 leaves that to the server.
+    """
+    found = _RANGE.fullmatch(header.strip()) if header else None
+    if found is None or not (found[1] or found[2]):
+        return None
+    if not found[1]:
+        start, stop = max(0, size - int(found[2])), size
+        bad = not int(found[2]) or not size
+    else:
+        start = int(found[1])
+        stop = min(size, int(found[2]) + 1) if found[2] else size
+        if found[2] and int(found[2]) < start:
+            return None
+        bad = start >= size
+    if bad:
+        raise S3Error(
+            "InvalidRange", "the object ends before this range", ActualObjectSize=str(size),
+            RangeRequested=header or "",
+        )  # fmt: skip
+    return Span(start, stop)
+
+
+def exact_range(text: str, size: int) -> Span:
+    """Read `x-amz-copy-source-range`: unlike `range` it is all there, or refused."""
+    found = _EXACT.fullmatch(text.strip())
+    if found is None or int(found[2]) < int(found[1]):
+        raise S3Error("InvalidArgument", f"a range to copy is bytes=FIRST-LAST, not {text}")
+    if int(found[2]) >= size:
+        raise S3Error(
+            "InvalidRange", f"the source has {size} bytes", ActualObjectSize=str(size),
+            RangeRequested=text,
+        )  # fmt: skip
+    return Span(int(found[1]), int(found[2]) + 1)
+
+
+async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buffer | Pieces:
+    """Give bytes of an object: at once when they are few, else as they are wanted."""
+    pieces = _pieces(files, found.attr, visitor, span)
+    await anext(pieces)  # it is open now, and closes what it opened whatever becomes of it
+    if span.stop - span.start > PIECE_BYTES:
+        return pieces
+    async with aclosing(pieces):
+        return b"".join([bytes(piece) async for piece in pieces])
+
+
+async def checksum(
+    files: Files, found: Found, visitor: Visitor, name: str, threads: Threads
+) -> str:
+    """Read an object for its checksum, in base64. Raises InvalidRequest."""
+    digest, size = digests.make(name), size_of(found.attr)
+    if size > SUMMED_BYTES_MAX:
+        raise S3Error(
+            "InvalidRequest", "a copy of more than 5 GiB gets no new checksum: ask for none"
+        )
+    if size:
+        async with aclosing(_pieces(files, found.attr, visitor, Span(0, size))) as pieces:
+            async for piece in pieces:
+                await threads.run(digest.update, piece)
+    return digests.encode(digest.digest())
+
+
+async def check_unchanged(files: Files, attr: Attr) -> None:
+    """Raise ENOENT, as for a replaced object, if a file's bytes have changed since `attr`."""
+    if (await files.getattr(attr.ino)).data_version != attr.data_version:
+        raise FsError(errno.ENOENT, "a program changed the file while it was read")
+
+
+async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pieces:
+    handle = await files.open(attr.ino, os.O_RDONLY, caller=visitor.caller)
+    try:
+        yield b""
+        at = span.start
+        while at < span.stop:
+            data = await files.read(handle, at, min(PIECE_BYTES, span.stop - at))
+            await check_unchanged(files, attr)
+            if not data:
+                raise FsError(errno.EIO, "the file was cut while it was read")
+            yield data
+            at += len(data)
+    finally:
+        with trio.CancelScope(shield=True):
+            await files.release(handle)

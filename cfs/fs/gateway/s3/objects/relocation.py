@@ -1,0 +1,203 @@
+"""Moves hidden files to where they belong, while requests go on.
+
+Two things leave a file in the wrong area. A key that was blocked by another object (`a/b` by the
+file `a`) can become a visible file once the blocker is deleted. And a bucket written below level 4
+has its state in `.s3`, which is *migrated* into annexes.
+
+Each step is one rename, and readers search every area on a key's path. So any number of gateways
+may do this at once, and any of them may die at any step.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import stat
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import structlog
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import CfsError, FsError
+from cfs.core.meta import access
+from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.gateway.s3.objects import keys
+from cfs.fs.gateway.s3.objects.areas import Area
+from cfs.fs.gateway.s3.objects.order import Order
+from cfs.fs.gateway.s3.objects.tree import Bucket, Place, Route, Tree, Visitor, unless
+from cfs.net.tasks import run_all
+
+AT_ONCE = 16
+_RACED = (errno.ENOENT, errno.EEXIST, errno.ESTALE)
+
+_LOG = structlog.get_logger()
+
+
+class Relocation:
+    """Moves the hidden files of one file system."""
+
+    def __init__(self, tree: Tree) -> None:
+        self._tree = tree
+        self._files = tree.files
+        self._areas = tree.areas
+        self._order = Order(tree.files)
+
+    # --- keys that are no longer blocked
+
+    async def unblock(self, bucket: Bucket, key: bytes) -> None:
+        """Make the keys visible that needed the name which a deleted object has left free."""
+        if not self._files.annexes.available:
+            return
+        route = await self._tree.route(bucket, key)
+        depth = len(route.way)
+        name, base = route.parts[depth], key.removesuffix(route.rest(depth))
+        annex = await self._areas.annex(route.guard.ino) if route.guard.nlink > 2 else None
+        if annex is None or not keys.is_part(name):
+            return
+        if await self._tree.child(route.guard.ino, name) is not None:
+            return
+        async for rest in self._rests(annex, keys.KEYS, name):
+            if rest == name or rest.startswith(name + b"/"):
+                with unless(*_RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
+                    await self._show(bucket, base + rest, annex, rest)
+
+    async def _show(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
+        """Move one key, with the credentials of the user who stored it."""
+        source, attr = await self._entry(area, keys.KEYS, rest)
+        if attr.uid != bucket.visitor.uid:
+            caller = Caller(attr.uid, attr.gid) if attr.uid else None
+            bucket = replace(bucket, visitor=Visitor(attr.uid, attr.gid, caller))
+        route = await self._tree.route(bucket, key, make=True)
+        held = (await self._files.getattr(area.place.parent)).protection
+        if held is not None and held.anchored:  # the key may have locked versions
+            await self._files.retention.anchor(route.guard.ino, area.place.parent)
+        spot = await self._tree.new_spot(bucket, route)
+        await self._files.rename(*source, spot.parent, spot.name, RENAME_NOREPLACE)
+        await self._areas.clear(area, [keys.KEYS, *keys.names_aside(rest)[:-1]])
+        if route.way and route.guard.ino != area.place.parent:
+            await self._move(area, keys.OLDER, rest, bucket, route)
+
+    # --- `.s3`
+
+    async def migrate(self, bucket: Bucket) -> bool:
+        """Move the contents of a bucket's `.s3` into annexes; tell whether it is gone.
+
+        `bucket` is open to root. A `.s3` that a user owns is moved with that user's credentials.
+        """
+        legacy = await self._areas.legacy(bucket)
+        if legacy is None:
+            return True
+        await self._areas.close(legacy)
+        if not self._files.annexes.available:
+            return False
+        if uid := legacy.attr.uid:
+            owner = Visitor(uid, legacy.attr.gid, Caller(uid, legacy.attr.gid))
+            bucket, legacy = replace(bucket, visitor=owner), legacy._replace(visitor=owner)
+        await self._migrate_uploads(bucket, legacy)
+        for section in (keys.OLDER, keys.KEYS):
+            batch: list[bytes] = []
+            async for key in self._rests(legacy, section, b""):
+                batch.append(key)
+                if len(batch) == AT_ONCE:
+                    await self._migrate_keys(bucket, legacy, section, batch)
+            await self._migrate_keys(bucket, legacy, section, batch)
+            await self._areas.clear(legacy, [section])
+        await self._files.sync_names()
+        return await self._areas.legacy(bucket) is None
+
+    async def _migrate_keys(
+        self, bucket: Bucket, legacy: Area, section: bytes, batch: list[bytes]
+    ) -> None:
+        async def move(key: bytes) -> None:
+            try:
+                route = await self._tree.check_writable(bucket, key)
+                await self._move(legacy, section, key, bucket, route)
+            except CfsError as error:  # the key stays readable, and the next pass tries again
+                _LOG.warning("s3_key_not_migrated", bucket=bucket.name, error=str(error))
+
+        await run_all(move, batch, at_once=AT_ONCE)
+        batch.clear()
+
+    async def _migrate_uploads(self, bucket: Bucket, legacy: Area) -> None:
+        source = await self._areas.directory(legacy, [keys.UPLOADS])
+        with unless(errno.ENOENT):
+            for name, ino, is_directory in await self._tree.entries(source) if source else ():
+                if source and is_directory:
+                    access.may_add(await self._files.getattr(bucket.ino), bucket.visitor.caller)
+                    annex = await self._areas.make(bucket, bucket.ino)
+                    target = await self._areas.enter(annex, [keys.UPLOADS])
+                    with unless(*_RACED):
+                        attr = await self._files.getattr(ino)
+                        await self._rename(legacy, Place(source, name), attr, Place(target, name))
+        await self._areas.clear(legacy, [keys.UPLOADS])
+
+    # --- moving between areas
+
+    async def _move(
+        self, area: Area, section: bytes, rest: bytes, bucket: Bucket, route: Route
+    ) -> None:
+        """Move the object or the versions of a key into the annex of its innermost directory.
+
+        Names cannot move between quota trees, so it is the innermost one of the same tree.
+        """
+        depth = max(
+            (at for at, one in enumerate(route.directories) if one.project == area.attr.project),
+            default=0,
+        )
+        with unless(errno.ENOENT):
+            source, attr = await self._entry(area, section, rest)
+            annex = await self._areas.make(bucket, route.directories[depth].ino)
+            *names, last = keys.names_aside(route.rest(depth))
+            target = Place(await self._areas.enter(annex, [section, *names]), last)
+            if source != target:
+                await self._rename(area, source, attr, target)
+        await self._areas.clear(area, [section, *keys.names_aside(rest)])
+
+    async def _rename(self, area: Area, source: Place, attr: Attr, target: Place) -> None:
+        """Move a file or directory. It replaces a file, and is merged with a directory."""
+        parent = await self._files.getattr(source.parent)
+        access.may_remove(parent, attr, area.visitor.caller)
+        try:
+            await self._files.rename(*source, *target)
+        except FsError as error:
+            if error.errno != errno.ENOTEMPTY:
+                raise
+            there = await self._files.lookup(*target)
+            for name, ino, _ in await self._tree.entries(attr.ino):
+                inner = await self._files.getattr(ino)
+                await self._rename(area, Place(attr.ino, name), inner, Place(there.ino, name))
+            await self._tree.try_rmdir(source, area.visitor)
+        else:
+            if attr.nlink > 1 and not stat.S_ISDIR(attr.mode):
+                with unless(errno.ENOENT, errno.ESTALE):  # rename(2) keeps two names of one file
+                    if (await self._files.lookup(*target)).ino == attr.ino:
+                        await self._files.unlink(*source, ino=attr.ino)
+
+    async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[Place, Attr]:
+        """Find the entry of a key in an area. Raises ENOENT."""
+        *names, last = keys.names_aside(rest)
+        parent = await self._areas.directory(area, [section, *names])
+        if parent is None:
+            raise FsError(errno.ENOENT)
+        return Place(parent, last), await self._files.lookup(
+            parent, last, caller=area.visitor.caller
+        )
+
+    async def _rests(self, area: Area, section: bytes, prefix: bytes) -> AsyncIterator[bytes]:
+        """Yield the keys in a section of an area that begin with a prefix."""
+        ino, first = await self._areas.directory(area, [section]), prefix
+        while ino is not None:
+            try:
+                window, at, _ = await self._order.names(ino, first, going_on=False, quoted=True)
+            except FsError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+                return
+            for rest in itertools.islice(window.names, at, None):
+                if not rest.startswith(prefix):
+                    return
+                yield rest
+            if window.whole:
+                return
+            first = window.names[-1] + b"\0"

@@ -1,0 +1,246 @@
+"""Follows keys through the directories of a bucket, and makes the directories that are missing.
+
+`Visitor` says for whom: every step is checked as for a program of that user on a mount. Symbolic
+links are never followed, so no key leads out of its bucket.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError
+from cfs.core.meta import access, protection
+from cfs.fs.client.files import Files
+from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.gateway.s3.objects import folders, keys
+from cfs.fs.gateway.s3.objects.unfinished import Unfinished
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.net.ports import Entropy, WallClock
+from cfs.net.system import SystemClock, SystemEntropy
+
+_T = TypeVar("_T")
+
+UMASK = 0o022
+TRIES = 16
+"""Directories that go while something is put in them are made again so often."""
+LEFT_MAX = 16
+"""A directory with no more entries is read when one goes: a gateway may have left them all."""
+
+
+@dataclass(frozen=True, slots=True)
+class Visitor:
+    """On whose behalf a request is carried out."""
+
+    uid: int
+    gid: int
+    caller: Caller | None
+    """None: root's, nothing is checked."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bucket:
+    """A bucket, open to a visitor."""
+
+    name: str
+    ino: int
+    visitor: Visitor
+
+
+ITSELF = Visitor(0, 0, None)
+"""The gateway, in the directories that only it can change."""
+
+
+class Place(NamedTuple):
+    """A name in a directory."""
+
+    parent: int
+    name: bytes
+
+
+class Route(NamedTuple):
+    """The directories that exist on the path of a key. The visitor may search them all."""
+
+    parts: list[bytes]
+    directories: list[Attr]
+    """The bucket's directory, then one for each leading part of the key."""
+    way: list[Place]
+    """The names of those below the bucket's directory."""
+
+    @property
+    def guard(self) -> Attr:
+        """The innermost directory: its permissions apply to the key, wherever that is stored."""
+        return self.directories[-1]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether only the last part of the key is left."""
+        return len(self.directories) == len(self.parts)
+
+    def rest(self, depth: int) -> bytes:
+        """Return the key relative to one of the directories."""
+        return b"/".join(self.parts[depth:])
+
+    def check_addition(self, caller: Caller | None) -> None:
+        """Refuse to store a file under this key. Raises EACCES, EPERM."""
+        access.may_add(self.guard, caller)
+        protection.check_entries(self.guard.ino, self.guard, removes=False)
+
+    def check_removal(self, attr: Attr, caller: Caller | None) -> None:
+        """Refuse to remove or replace a file of this key. Raises EACCES, EPERM.
+
+        A sticky directory also protects the files that are older than the directories below it.
+        Otherwise anybody could take over hidden files by making a directory on their path.
+        """
+        access.may_remove(self.guard, attr, caller)
+        protection.check_entries(self.guard.ino, self.guard, removes=True)
+        for outer, inner in zip(self.directories[-2::-1], self.directories[::-1], strict=False):
+            if inner.btime_ns <= attr.btime_ns:
+                return
+            if outer.mode & stat.S_ISVTX:
+                access.may_remove(outer, attr, caller)
+
+
+class Routes:
+    """The directories below buckets."""
+
+    def __init__(
+        self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
+    ) -> None:
+        files.annexes.privileged = files.retention.keeps_versions = True
+        self.files = files
+        self._clock = clock or SystemClock()
+        self._unfinished = Unfinished(files, entropy or SystemEntropy())
+
+    async def route(self, bucket: Bucket, key: bytes, *, make: bool = False) -> Route:
+        """Follow a key as far as there are directories. Raises EACCES.
+
+        `make`: make the missing ones, as far as the key can be a path. Raises ENOENT then when a
+        directory went with its last key meanwhile.
+        """
+        visitor = bucket.visitor
+        route = Route(keys.parts_of(key), [await self.files.getattr(bucket.ino)], [])
+        for part in route.parts[:-1]:
+            parent = route.guard.ino
+            name, attr = await self.step(parent, part, visitor)
+            if attr is None and make and keys.is_part(name):
+                await self._will_add(route, visitor)
+                attr = await self.enter(parent, name, visitor)
+            if attr is None or not stat.S_ISDIR(attr.mode):
+                break
+            route.directories.append(attr)
+            route.way.append(Place(parent, name))
+        access.may_enter(route.guard, visitor.caller)
+        if make:
+            await self._will_add(route, visitor)
+        return route
+
+    async def _will_add(self, route: Route, visitor: Visitor) -> None:
+        route.check_addition(visitor.caller)
+        if route.way and route.guard.protection is None:
+            await folders.mark_kept(self.files, route.guard)
+
+    async def step(self, parent: int, part: bytes, visitor: Visitor) -> tuple[bytes, Attr | None]:
+        """Look one part of a key up; return the file name for it, and the file if there is one."""
+        attr = await self.child(parent, part, visitor) if keys.is_part(part) else None
+        if attr is None and (name := keys.name_of(part)) != part and keys.is_part(name):
+            attr = await self.child(parent, name, visitor)
+            if attr is not None:
+                return name, attr
+        return part, attr
+
+    async def child(self, parent: int, name: bytes, visitor: Visitor = ITSELF) -> Attr | None:
+        """Look a name up; None when it is absent."""
+        try:
+            return await self.files.lookup(parent, name, caller=visitor.caller)
+        except FsError as error:
+            if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
+                raise
+            return None
+
+    async def entries(self, ino: int, *, unfinished: bool = False) -> list[tuple[bytes, int, bool]]:
+        """List a directory that only the gateway uses: name, inode, whether it is a directory."""
+        return [
+            (entry.name, entry.ino, stat.S_ISDIR(entry.kind))
+            async for page in self.files.pages(ino, plain=True)
+            for entry in page
+            if unfinished or not entry.name.startswith(keys.UNFINISHED)
+        ]
+
+    async def enter(
+        self, parent: int, name: bytes, visitor: Visitor, *, mode: int = 0o777, marked: bool = True
+    ) -> Attr:
+        """Return what has a name, after making a directory if nothing has. Raises ENOENT."""
+        for _ in range(TRIES):
+            attr = await self.child(parent, name, visitor)
+            if attr is not None:
+                return attr
+            with unless(errno.EEXIST):
+                return await (self._make_marked if marked else self._make)(
+                    parent, name, visitor, mode
+                )
+        raise S3Error("ServiceUnavailable", f"directory {name!r} comes and goes")
+
+    async def _make(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
+        return await self.files.mkdir(
+            parent, name, mode, uid=visitor.uid, gid=visitor.gid, umask=UMASK, caller=visitor.caller
+        )
+
+    async def _make_marked(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
+        """Make a directory for keys. It is marked before it has its name, or it were an object."""
+        async with self._unfinished.name(parent, is_directory=True) as unfinished:
+            attr = await self._make(parent, unfinished, visitor, mode)
+            await folders.mark_made(self.files, attr)
+            await self.files.rename(
+                parent, unfinished, parent, name, RENAME_NOREPLACE, caller=visitor.caller
+            )
+        return attr
+
+    async def is_vacant(self, attr: Attr) -> bool:
+        """Tell whether a directory is empty, after removing the names that dead gateways left."""
+        if attr.size > LEFT_MAX:
+            return False
+        try:
+            entries = await self.entries(attr.ino, unfinished=True) if attr.size else []
+            return await self._unfinished.sweep(attr.ino, entries, self._clock.time_ns())
+        except FsError:
+            return False  # it has gone
+
+    async def try_rmdir(self, place: Place, visitor: Visitor) -> bool:
+        """Remove a directory; False when it is in use, gone, or not the visitor's to remove."""
+        try:
+            await self.files.rmdir(*place, caller=visitor.caller)
+        except FsError:
+            return False
+        return True
+
+
+async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
+    """Do work that begins at a bucket; again when a file or directory that it found has gone.
+
+    Objects are replaced, and directories go with their last key, between any two steps.
+    """
+    for _ in range(TRIES):
+        with unless(errno.ENOENT):
+            return await work()
+    raise busy()
+
+
+@contextmanager
+def unless(*numbers: int) -> Iterator[None]:
+    """Let some errnos pass: somebody else did it."""
+    try:
+        yield
+    except FsError as error:
+        if error.errno not in numbers:
+            raise
+
+
+def busy() -> S3Error:
+    """Give the error for an object that was another at each of `TRIES` looks."""
+    return S3Error("ServiceUnavailable", "others change this object all the time; try again")

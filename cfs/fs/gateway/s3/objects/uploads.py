@@ -1,0 +1,415 @@
+"""Objects that come in parts: each part a file, joined by reference.
+
+    uploads/ID/          in the area of the bucket's directory (`areas`); its attribute
+                         `user.s3.upload` says of what
+    uploads/ID/00001     a part, a file that only the upload's owner may read
+
+Every gateway can go on with an upload, after any restart. What is left of one that nobody ends
+stays until it is aborted. Only the user who began an upload adds to it or completes it; a user who
+could remove that user's file from the key's directory may abort it. A file lock on the upload's
+directory lets one request at a time end it.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import stat
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import NamedTuple
+from urllib.parse import quote, unquote_to_bytes
+
+import msgspec
+import trio
+
+from cfs.core.api.meta import Attr, LockKind
+from cfs.core.errors import CfsError, FsError
+from cfs.core.formats import UNREADABLE
+from cfs.core.meta import access
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.api.object_operations import copy_span
+from cfs.fs.gateway.s3.objects import keys, leftovers
+from cfs.fs.gateway.s3.objects.areas import Area
+from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, Notes, is_word, read_notes
+from cfs.fs.gateway.s3.objects.reading import Span
+from cfs.fs.gateway.s3.objects.tree import (
+    Bucket,
+    Found,
+    Goal,
+    Place,
+    Spot,
+    Tree,
+    Visitor,
+    anew,
+    unless,
+)
+from cfs.fs.gateway.s3.objects.versions import Versions
+from cfs.fs.gateway.s3.objects.writing import Stored, Writer
+from cfs.fs.gateway.s3.protocol import checksum_join, digests
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal
+from cfs.net.ports import Entropy
+from cfs.net.tasks import run_all
+
+XATTR = b"user.s3.upload"
+PART_BYTES_MIN = 5 << 20
+"""Of all parts but the last."""
+ID_CHARACTERS = 32
+QUICK_PARTS_MAX = 1000
+QUICK_BYTES_MAX = 16 << 30
+"""Either is joined within some ten seconds."""
+AT_ONCE = 64
+
+
+class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What an upload is of."""
+
+    key: str
+    """Quoted, as in an address."""
+    user: str
+    notes: Notes
+    algorithm: str = ""
+    """The checksum that parts are to have."""
+    composite: bool = False
+    uid: int | None = None
+    """Of the user who began it; None in what earlier releases wrote, where `user` counts."""
+
+
+class Upload(NamedTuple):
+    """An upload that was begun."""
+
+    id: str
+    directory: Attr
+    record: Record
+    area: Area
+
+    @property
+    def key(self) -> bytes:
+        """Of the object that it is to be."""
+        return unquote_to_bytes(self.record.key)
+
+    def is_of(self, visitor: Visitor, user: str = "") -> bool:
+        """Tell whether a visitor, whose access key names `user`, began it or is root."""
+        if self.record.uid is None and user and user == self.record.user:
+            return True
+        return visitor.caller is None or visitor.uid == self.record.uid
+
+
+class Part(NamedTuple):
+    """A part that has come."""
+
+    number: int
+    attr: Attr
+    notes: Notes
+
+
+class Wanted(NamedTuple):
+    """A part as it is named to be joined."""
+
+    number: int
+    etag: str
+    checksum: Mapping[str, str]
+
+
+_DECODER = msgspec.json.Decoder(Record)
+
+
+class Join(NamedTuple):
+    """The parts that are to become an object, what is noted of it, and where it is to be."""
+
+    upload: Upload
+    parts: list[Part]
+    notes: Notes
+    goal: Goal
+
+    @property
+    def is_slow(self) -> bool:
+        """Tell whether joining may take longer than a client waits."""
+        return len(self.parts) > QUICK_PARTS_MAX or sum(self.notes.parts) > QUICK_BYTES_MAX
+
+
+class Uploads:
+    """The uploads of one file system."""
+
+    def __init__(self, tree: Tree, writer: Writer, versions: Versions, entropy: Entropy) -> None:
+        self._tree = tree
+        self._files: Files = tree.files
+        self._writer = writer
+        self._versions = versions
+        self._entropy = entropy
+        self._owners = itertools.count(1)
+
+    async def begin(self, bucket: Bucket, key: bytes, record: Record) -> str:
+        """Begin an upload; give its id. Raises AccessDenied."""
+        await self._tree.check_writable(bucket, key)
+        upload = self._entropy.random_bytes(ID_CHARACTERS // 2).hex()
+        record.uid = bucket.visitor.uid
+
+        async def make() -> None:
+            area = await self._tree.areas.make(bucket, bucket.ino)
+            ino = await self._tree.areas.enter(area, [keys.UPLOADS, upload.encode()])
+            await self._files.setxattr(ino, XATTR, msgspec.json.encode(record))
+
+        await anew(make)
+        await self._files.sync_names()
+        return upload
+
+    async def find(self, bucket: Bucket, upload: str, key: bytes | None = None) -> Upload:
+        """Find an upload, of a key if one is given. Raises NoSuchUpload."""
+        if len(upload) == ID_CHARACTERS and is_word(upload):
+            async for area in self._tree.areas.of(bucket):
+                ino = await self._tree.areas.directory(area, [keys.UPLOADS, upload.encode()])
+                found = None if ino is None else await self._read(area, upload, ino)
+                if found is not None and key in {None, found.key}:
+                    return found
+        raise S3Error("NoSuchUpload", f"there is no upload {upload}: it was completed or aborted")
+
+    async def _read(self, area: Area, upload: str, ino: int) -> Upload | None:
+        try:
+            attr = await self._files.getattr(ino)
+            record = _DECODER.decode(await self._files.getxattr(ino, XATTR))
+        except (FsError, *UNREADABLE):
+            return None  # it ends at this moment
+        return Upload(upload, attr, record, area)
+
+    async def all(self, bucket: Bucket) -> list[Upload]:
+        """List the uploads whose keys the visitor could list, and the visitor's own.
+
+        They come by key and age.
+        """
+        found: dict[str, Upload] = {}
+
+        async def read(entry: tuple[Area, str, int]) -> None:
+            upload = await self._read(*entry)
+            if upload is not None and await self._may_see(bucket, upload):
+                found[upload.id] = upload
+
+        async for area in self._tree.areas.of(bucket):
+            ino = await self._tree.areas.directory(area, [keys.UPLOADS])
+            with unless(errno.ENOENT):
+                entries = [] if ino is None else await self._tree.entries(ino)
+                named = [(area, name.decode(), one) for name, one, _ in entries if name.isascii()]
+                await run_all(read, named, at_once=AT_ONCE)
+        return sorted(found.values(), key=lambda one: (one.key, one.directory.btime_ns, one.id))
+
+    async def _may_see(self, bucket: Bucket, upload: Upload) -> bool:
+        if upload.is_of(bucket.visitor):
+            return True
+        with unless(errno.EACCES), suppress(S3Error):
+            guard = (await self._tree.route(bucket, upload.key)).guard
+            access.check(guard, bucket.visitor.caller, access.READ)
+            return True
+        return False
+
+    async def check_removable(self, bucket: Bucket, upload: Upload) -> None:
+        """Refuse a visitor who could not remove the object of an upload. Raises AccessDenied."""
+        route = await self._tree.route(bucket, upload.key)
+        as_file = msgspec.structs.replace(upload.directory, uid=upload.record.uid or 0)
+        route.check_removal(as_file, bucket.visitor.caller)
+
+    # --- parts
+
+    def goal(self, bucket: Bucket, upload: Upload, number: int) -> Goal:
+        """Say where a part is to be. Raises InvalidArgument."""
+        if not 1 <= number <= PARTS_MAX:
+            raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
+
+        async def find() -> Spot:
+            now, owner = await self.find(bucket, upload.id), bucket.visitor
+            if now.record.uid not in {None, owner.uid} and owner.caller is None:
+                owner = Visitor(now.record.uid or 0, owner.gid, None)  # its owner must read it
+            return Spot(now.directory.ino, b"%05d" % number, owner, now.area.visitor.caller)
+
+        return Goal(find)
+
+    async def parts(self, upload: Upload) -> list[Part]:
+        """List the parts that have come, in order."""
+        found: list[Part] = []
+
+        async def read(entry: tuple[bytes, int, bool]) -> None:
+            attr = await self._files.getattr(entry[1])
+            number = read_decimal(entry[0].decode("latin-1"))
+            if stat.S_ISREG(attr.mode) and number is not None:
+                found.append(Part(number, attr, await read_notes(self._files, attr)))
+
+        await run_all(read, await self._tree.entries(upload.directory.ino), at_once=AT_ONCE)
+        return sorted(found, key=lambda part: part.number)
+
+    # --- ending
+
+    async def plan(
+        self, bucket: Bucket, upload: Upload, wanted: list[Wanted], expected: str = ""
+    ) -> Join:
+        """Choose and check the parts of the object. Raises S3Error.
+
+        `expected`: the checksum that the whole is to have, in base64.
+        """
+        parts = chosen(wanted, await self.parts(upload))
+        notes = self._notes(upload.record, parts)
+        name = upload.record.algorithm
+        if expected and name and notes.checksum.get(name, expected) != expected:
+            raise S3Error("BadDigest", f"the parts do not give the {name.upper()} that is expected")
+        goal = await self._versions.begin(bucket, upload.key, notes)
+        notes.upload = upload.id
+        return Join(upload, parts, notes, goal)
+
+    async def complete(self, bucket: Bucket, join: Join, conditions: Mapping[str, str]) -> Stored:
+        """Join parts to an object; then the upload is over. Raises S3Error."""
+
+        async def fill(handle: int) -> Notes:
+            at = 0
+            for part in join.parts:
+                found = Found(Place(0, b""), part.attr, None, aside=True)
+                await copy_span(self._files, found, bucket, handle, at, Span(0, part.attr.size))
+                at += part.attr.size
+            return join.notes
+
+        async with self._alone(join.upload):
+            upload = await self.find(bucket, join.upload.id)
+            if attr := await self._stored(bucket, upload):  # by a gateway that then died
+                if join.goal.finish is not None:
+                    await join.goal.finish(attr)
+                raise S3Error("NoSuchUpload", f"upload {upload.id} was completed")
+            async with self._counted_once(join.parts):
+                stored = await self._writer.put_filled(join.goal, fill, conditions)
+            await self.remove(upload)
+        return stored
+
+    async def _stored(self, bucket: Bucket, upload: Upload) -> Attr | None:
+        """Return the object that an upload has become already, if any."""
+        found = await self._tree.look(bucket, upload.key)
+        with unless(errno.ENOENT):
+            if found and (await read_notes(self._files, found.attr)).upload == upload.id:
+                return found.attr
+        return None
+
+    @asynccontextmanager
+    async def _alone(self, upload: Upload) -> AsyncIterator[None]:
+        """Wait until no other request of any gateway is ending an upload. Raises NoSuchUpload."""
+        lock = partial(self._files.setlk, upload.directory.ino, next(self._owners), 0, 0)
+        try:
+            try:
+                await lock(LockKind.WRITE, 0, wait=True, flock=True)
+            except FsError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+                raise S3Error("NoSuchUpload", f"upload {upload.id} has just ended") from None
+            yield
+        finally:
+            with trio.CancelScope(shield=True), suppress(CfsError):
+                await lock(LockKind.NONE, 0, wait=False, flock=True)
+
+    @asynccontextmanager
+    async def _counted_once(self, parts: list[Part]) -> AsyncIterator[None]:
+        """Take parts out of the quotas while the object grows; count them again if that fails."""
+        annexes = self._files.annexes
+        inos = [part.attr.ino for part in parts] if annexes.available else []
+        try:
+            await run_all(partial(annexes.set_exempt, exempt=True), inos, at_once=AT_ONCE)
+            yield
+        except BaseException:
+            with trio.CancelScope(shield=True), suppress(CfsError):
+                await run_all(partial(annexes.set_exempt, exempt=False), inos, at_once=AT_ONCE)
+            raise
+
+    def _notes(self, record: Record, parts: list[Part]) -> Notes:
+        """Give what is to be noted of the whole."""
+        notes, name = record.notes, record.algorithm
+        notes.etag = checksum_join.joined_etag([part.notes.etag for part in parts])
+        notes.parts = [part.attr.size for part in parts]
+        notes.checksum, notes.part_sums = {}, {}  # a program on a mount may have written the record
+        sums = [part.notes.checksum.get(name, "") for part in parts]
+        if name and all(sums):
+            values = [
+                digests.decode(text, digests.size_of(name), "a part's checksum") for text in sums
+            ]
+            notes.composite = record.composite or name not in checksum_join.JOINED
+            if notes.composite:
+                value = checksum_join.composite(name, values)
+            else:
+                value = checksum_join.joined(name, zip(values, notes.parts, strict=True))
+            suffix = f"-{len(parts)}" if notes.composite else ""
+            notes.checksum = {name: digests.encode(value) + suffix}
+            notes.part_sums = {name: sums}
+        return notes
+
+    async def abort(self, bucket: Bucket, upload: Upload, user: str = "") -> None:
+        """End an upload without an object. Raises AccessDenied, NoSuchUpload."""
+        if not upload.is_of(bucket.visitor, user):
+            await self.check_removable(bucket, upload)
+        async with self._alone(upload):
+            await self.remove(await self.find(bucket, upload.id))
+
+    async def remove(self, upload: Upload) -> None:
+        """Remove an upload and its parts. The caller has checked permissions."""
+        ino, area = upload.directory.ino, upload.area
+
+        async def unlink(entry: tuple[bytes, int, bool]) -> None:
+            with unless(errno.ENOENT):
+                await self._files.unlink(ino, entry[0], caller=area.visitor.caller)
+
+        with unless(errno.ENOENT):
+            await run_all(unlink, await self._tree.entries(ino, unfinished=True), at_once=AT_ONCE)
+        names = [keys.UPLOADS, upload.id.encode()]
+        await self._tree.areas.clear(area, names)
+        if not area.is_annex and (annex := await self._tree.areas.annex(area.place.parent)):
+            await self._tree.areas.clear(annex, names)  # it may have been migrated meanwhile
+        await self._files.sync_names()
+
+    async def end_if_alone(self, bucket: Bucket) -> bool:
+        """End the uploads of a bucket without objects, and empty it; tell whether it was one."""
+        areas = self._tree.areas
+        uploads = {await areas.directory(area, [keys.UPLOADS]) async for area in areas.of(bucket)}
+        if await leftovers.find(self._tree, bucket, but=uploads) is None:
+            return False
+        for upload in await self.all(bucket):
+            with suppress(S3Error):  # it has ended meanwhile
+                await self.abort(bucket, upload)
+        await leftovers.remove(self._tree, bucket)
+        return True
+
+
+def chosen(wanted: list[Wanted], there: list[Part]) -> list[Part]:
+    """Give the parts that are named to be joined. Raises InvalidPart and its like."""
+    if not wanted:
+        raise S3Error("MalformedXML", "name the parts that are to be joined")
+    if any(one.number >= other.number for one, other in itertools.pairwise(wanted)):
+        raise S3Error("InvalidPartOrder", "parts are named in the order of their numbers")
+    known = {part.number: part for part in there}
+    found = []
+    for number, etag, checksum in wanted:
+        part = known.get(number)
+        if part is None or part.notes.etag != etag.strip('"'):
+            raise S3Error("InvalidPart", f"part {number} has not come, or has another ETag")
+        for name, value in checksum.items():
+            if part.notes.checksum.get(name, value) != value:
+                raise S3Error("InvalidPart", f"part {number} has another {name.upper()}")
+        found.append(part)
+    small = next((part for part in found[:-1] if part.attr.size < PART_BYTES_MIN), None)
+    if small is not None:
+        raise S3Error(
+            "EntityTooSmall", f"all parts but the last have {PART_BYTES_MIN} bytes at least",
+            ProposedSize=str(small.attr.size), MinSizeAllowed=str(PART_BYTES_MIN),
+            PartNumber=str(small.number), ETag=small.notes.etag,
+        )  # fmt: skip
+    return found
+
+
+def record_of(key: bytes, user: str, notes: Notes, headers: Mapping[str, str]) -> Record:
+    """Take from a request what an upload is to be. Raises S3Error."""
+    name = headers.get("x-amz-checksum-algorithm", "").lower()
+    if name:
+        digests.make(name)
+    kind = headers.get("x-amz-checksum-type", "").upper()
+    usual = "FULL_OBJECT" if name == "crc64nvme" else "COMPOSITE"
+    kind = kind or usual
+    if kind not in {"FULL_OBJECT", "COMPOSITE"} or (
+        name and (name if kind == "FULL_OBJECT" else "") not in {"", *checksum_join.JOINED}
+    ):
+        raise S3Error("InvalidRequest", f"a {name.upper()} cannot be of the type {kind}")
+    return Record(
+        key=quote(key, safe=""), user=user, notes=notes, algorithm=name,
+        composite=kind == "COMPOSITE",
+    )  # fmt: skip

@@ -1,0 +1,283 @@
+"""The body of a request: unwrapped, and checked against everything that the request says of it.
+
+Some clients wrap bodies in chunks of their own (`aws-chunked`), each signed or not, and put what
+they know only at the end behind the last one. `receive_into` takes the wrapping off; the bytes go
+from the socket to where the caller wants them.
+
+    size[;chunk-signature=HEX] CRLF  bytes CRLF  ...  0[;chunk-signature=HEX] CRLF
+    [name:value CRLF ...] [x-amz-trailer-signature:HEX CRLF] CRLF
+
+Digests take longer than all else, so they are not taken while bytes come: what is to be done stands
+in `due`, in order, for whoever has a thread to do it in (`carry_out`). `finish` does what is left
+and says whether all was right.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping
+
+from cfs.fs.gateway.s3.auth.signature import UNSIGNED
+from cfs.fs.gateway.s3.auth.signed import Signed
+from cfs.fs.gateway.s3.protocol import digests
+from cfs.fs.gateway.s3.protocol.digests import Digest
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal
+from cfs.net.http.message import Request
+
+STREAMING = "STREAMING-"
+SIGNED_CHUNKS = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+SIGNED_CHUNKS_TRAILER = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"
+UNSIGNED_TRAILER = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+LINE_BYTES_MAX = 4096
+TRAILERS_MAX = 16
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?")
+_EMPTY = hashlib.sha256().hexdigest()
+
+
+class Payload:
+    """What a request brings."""
+
+    def __init__(
+        self, request: Request, signed: Signed | None, *, md5: bool = False, summed: bool = True
+    ) -> None:
+        """With `md5` that digest is taken whether the client sent one or not. Raises S3Error.
+
+        `summed`: checksums in the headers are the body's, not of what the request is about.
+        """
+        headers = request.headers
+        said = headers.get("x-amz-content-sha256", UNSIGNED) if signed else UNSIGNED
+        if said == UNSIGNED and _is_wrapped(headers):
+            said = UNSIGNED_TRAILER
+        self._body = request.body
+        self._signed = signed
+        self._wrapped = said.startswith(STREAMING)
+        self._trailing = self._wrapped and said.endswith("-TRAILER")
+        if self._wrapped and said not in {SIGNED_CHUNKS, SIGNED_CHUNKS_TRAILER, UNSIGNED_TRAILER}:
+            raise S3Error("NotImplemented", f"bodies signed as {said} are not taken")
+        self._previous = signed.signature if signed and said != UNSIGNED_TRAILER else ""
+        self.length = self._length_of(headers.get("x-amz-decoded-content-length"))
+        self.received = 0
+        self._digests: list[Digest] = []
+        self._wanted: list[tuple[Digest, bytes, S3Error]] = []
+        self.due: list[Callable[[], None]] = []
+        self.md5: Digest | None = None
+        self.checksum: tuple[str, Digest] | None = None
+        """The checksum that the client chose, by name."""
+        self._left = 0
+        self._open = True
+        self._chunk: Digest | None = None
+        self._chunk_signature = ""
+        self._first = True
+        self._announced = ""
+        """A trailer with a checksum that has not arrived yet."""
+        if md5 or "content-md5" in headers:
+            self.md5 = self._digest(hashlib.md5(usedforsecurity=False))
+        if "content-md5" in headers:
+            wanted = digests.decode(headers["content-md5"], 16, "content-md5", "InvalidDigest")
+            assert self.md5 is not None
+            wrong = S3Error("BadDigest", "the body has another MD5 than content-md5 says")
+            self._wanted.append((self.md5, wanted, wrong))
+        if not self._wrapped and said != UNSIGNED:
+            self._want_sha256(said)
+        if summed:
+            self._choose_checksum(headers)
+
+    def _length_of(self, decoded: str | None) -> int | None:
+        if not self._wrapped:
+            return self._body.length
+        length = read_decimal(decoded or "")
+        if length is None:
+            raise S3Error("MissingContentLength", "x-amz-decoded-content-length is missing")
+        return length
+
+    def _want_sha256(self, said: str) -> None:
+        if not re.fullmatch("[0-9a-f]{64}", said):
+            raise S3Error("InvalidArgument", f"x-amz-content-sha256 cannot be {said}")
+        wrong = S3Error("XAmzContentSHA256Mismatch", "the body is not the one that was signed")
+        self._wanted.append((self._digest(hashlib.sha256()), bytes.fromhex(said), wrong))
+
+    def _choose_checksum(self, headers: Mapping[str, str]) -> None:
+        given = digests.named_in(headers)
+        trailer = headers.get("x-amz-trailer", "").strip().lower()
+        if trailer.startswith(digests.PREFIX):
+            self._announced = trailer
+            given.append(trailer.removeprefix(digests.PREFIX))
+        if len(given) > 1:
+            raise S3Error("InvalidRequest", "one checksum is taken, not several")
+        chosen = headers.get("x-amz-sdk-checksum-algorithm", "").lower()
+        if not given and not chosen:
+            return
+        name = given[0] if given else chosen
+        digest = self._digest(digests.make(name))
+        self.checksum = name, digest
+        if digests.PREFIX + name in headers:
+            self._want_checksum(headers[digests.PREFIX + name])
+
+    def _want_checksum(self, value: str) -> None:
+        assert self.checksum is not None
+        name, digest = self.checksum
+        wanted = digests.decode(value, digests.size_of(name), digests.PREFIX + name)
+        wrong = S3Error("BadDigest", f"the body has another {name.upper()} than the request says")
+        self._wanted.append((digest, wanted, wrong))
+
+    def _digest(self, digest: Digest) -> Digest:
+        self._digests.append(digest)
+        return digest
+
+    # --- reading
+
+    async def receive_into(self, buffer: memoryview) -> int:
+        """Read at least one byte; 0 at the end. Raises S3Error, BadRequest."""
+        if self._wrapped:
+            count = await self._unwrap(buffer)
+        else:
+            count = await self._body.receive_into(buffer)
+        if not count:
+            self._end()
+            return 0
+        self.received += count
+        if self._digests or self._chunk is not None:
+            taken, chunk = buffer[:count], self._chunk
+            self.due.append(lambda: self._take(taken, chunk))
+        return count
+
+    async def read(self, most: int) -> bytes:
+        """Give a whole body that was checked. Raises S3Error, also beyond `most`."""
+        if (self.length or 0) > most:
+            raise S3Error("EntityTooLarge", f"this body has {most} bytes at most")
+        data = bytearray(most + 1 if self.length is None else self.length + 1)
+        view, size = memoryview(data), 0
+        while count := await self.receive_into(view[size:]):
+            size += count
+            carry_out(self.take_due())  # or each of a million short chunks leaves something due
+            if size > most:
+                raise S3Error("EntityTooLarge", f"this body has {most} bytes at most")
+        self.finish()
+        return bytes(view[:size])
+
+    def take_due(self) -> list[Callable[[], None]]:
+        """Give what is to be done for the digests, to be done in order, and before what follows."""
+        due, self.due = self.due, []
+        return due
+
+    def finish(self) -> None:
+        """Say, after the last byte, whether all that came is what was announced. Raises S3Error."""
+        carry_out(self.take_due())
+        for digest, wanted, wrong in self._wanted:
+            if digest.digest() != wanted:
+                raise wrong
+
+    def _take(self, data: memoryview, chunk: Digest | None) -> None:
+        if chunk is not None:
+            chunk.update(data)
+        for digest in self._digests:
+            digest.update(data)
+
+    def _end(self) -> None:
+        if self.length is not None and self.received != self.length:
+            message = f"the body has {self.received} bytes, not {self.length}"
+            raise S3Error("IncompleteBody", message)
+        if self._announced:
+            raise S3Error("IncompleteBody", f"the body lacks its trailer {self._announced}")
+
+    # --- unwrapping
+
+    async def _unwrap(self, buffer: memoryview) -> int:
+        if not self._left:
+            if not self._open:
+                return 0
+            await self._next_chunk()
+            if not self._left:
+                self._open = False
+                await self._trailers()
+                return 0
+        count = await self._body.receive_into(buffer[: self._left])
+        if not count:
+            raise S3Error("IncompleteBody", "the body ends within a chunk")
+        self._left -= count
+        return count
+
+    async def _next_chunk(self) -> None:
+        if not self._first:
+            if await self._line(strict=True):
+                raise S3Error("IncompleteBody", "a chunk is longer than it says")
+            self._close_chunk()
+        self._first = False
+        found = _CHUNK.fullmatch(await self._line(strict=True))
+        if found is None or bool(found[2]) != bool(self._previous):
+            raise S3Error("InvalidRequest", "a chunk does not begin with its size and signature")
+        self._left = int(found[1], 16)
+        if found[2]:
+            self._chunk, self._chunk_signature = hashlib.sha256(), found[2].decode()
+            if not self._left:
+                self._close_chunk()
+
+    def _close_chunk(self) -> None:
+        """Have the signature of the chunk that ended compared."""
+        chunk, said = self._chunk, self._chunk_signature
+        if chunk is None:
+            return
+        self._chunk = None
+
+        def compare() -> None:
+            assert self._signed is not None
+            digest = chunk.digest().hex()
+            right = self._signed.sign("PAYLOAD", self._previous, _EMPTY, digest)
+            if right != said:
+                raise S3Error("SignatureDoesNotMatch", "a chunk of the body is not as signed")
+            self._previous = right
+
+        self.due.append(compare)
+
+    async def _trailers(self) -> None:
+        if not self._trailing:
+            await self._line()
+            return
+        lines: list[bytes] = []
+        signature = ""
+        for _ in range(TRAILERS_MAX):
+            line = await self._line()
+            if not line:
+                break
+            name, _, value = line.decode("latin-1").partition(":")
+            name, value = name.strip().lower(), value.strip()
+            if name == "x-amz-trailer-signature":
+                signature = value
+                continue
+            lines.append(f"{name}:{value}\n".encode("latin-1"))
+            if self.checksum is not None and name == digests.PREFIX + self.checksum[0]:
+                self._want_checksum(value)
+                self._announced = ""
+        if self._previous:
+            self.due.append(lambda: self._compare_trailer(lines, signature))
+
+    def _compare_trailer(self, lines: list[bytes], said: str) -> None:
+        assert self._signed is not None
+        digest = hashlib.sha256(b"".join(lines)).hexdigest()
+        if self._signed.sign("TRAILER", self._previous, digest) != said:
+            raise S3Error("SignatureDoesNotMatch", "what follows the body is not as signed")
+
+    async def _line(self, *, strict: bool = False) -> bytes:
+        """Read a line; `strict`: it frames a chunk. Some SDKs end a trailer with a bare LF."""
+        line = await self._body.line(LINE_BYTES_MAX)
+        if line.endswith(b"\n"):
+            if strict and not line.endswith(b"\r\n"):
+                raise S3Error("InvalidRequest", "the lines around a chunk must end with CRLF")
+            return line.rstrip(b"\r\n")
+        if not line and not self._open:  # some leave the last one away
+            return b""
+        raise S3Error("IncompleteBody", "the body ends before its last chunk")
+
+
+def _is_wrapped(headers: Mapping[str, str]) -> bool:
+    """Tell whether a client that signs no body has wrapped it: SDKs do that without keys, too."""
+    encoding = headers.get("content-encoding", "")
+    return "aws-chunked" in encoding and "x-amz-decoded-content-length" in headers
+
+
+def carry_out(due: list[Callable[[], None]]) -> None:
+    """Do what is due; in any thread. Raises S3Error."""
+    for one in due:
+        one()

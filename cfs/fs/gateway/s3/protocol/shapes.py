@@ -1,0 +1,101 @@
+"""The elements that each XML document of a request may contain.
+
+The parser checks every element against this table as it arrives. So an element that no operation
+would apply is refused, the second of two that exclude each other cannot be dropped, and a hostile
+document costs no more than the largest valid one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cfs.fs.gateway.s3.protocol.digests import ALGORITHMS
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+
+Shape = Mapping[str, tuple[int, "Shape"]]
+"""By the name of a child: how often it may occur, and its own children."""
+
+
+def _shape(*texts: str, **nested: Shape | tuple[int, Shape]) -> Shape:
+    """Describe an element; a child occurs once unless it comes with a count."""
+    counted = {name: one if isinstance(one, tuple) else (1, one) for name, one in nested.items()}
+    return {name: (1, {}) for name in texts} | counted
+
+
+_TAG = _shape("Key", "Value")
+_TAGS = (1000, _TAG)
+"""More than any operation takes, so that it can name its own limit."""
+_TEXTS: tuple[int, Shape] = (1000, {})
+_SIZES = ("ObjectSizeGreaterThan", "ObjectSizeLessThan")
+_CHECKSUMS = tuple(f"Checksum{name.upper()}" for name in ALGORITHMS)
+_GRANT = _shape("Permission", Grantee=_shape("ID", "DisplayName", "EmailAddress", "URI"))
+_LIFECYCLE_RULE = _shape(
+    "ID", "Status", "Prefix",
+    Filter=_shape("Prefix", *_SIZES, Tag=_TAG, And=_shape("Prefix", *_SIZES, Tag=_TAGS)),
+    Expiration=_shape("Days", "Date", "ExpiredObjectDeleteMarker"),
+    NoncurrentVersionExpiration=_shape("NoncurrentDays", "NewerNoncurrentVersions"),
+    AbortIncompleteMultipartUpload=_shape("DaysAfterInitiation"),
+)  # fmt: skip
+_CORS_RULE = _shape(
+    "ID", "MaxAgeSeconds", AllowedHeader=_TEXTS, AllowedMethod=_TEXTS, AllowedOrigin=_TEXTS,
+    ExposeHeader=_TEXTS,
+)  # fmt: skip
+
+SHAPES: Mapping[str, Shape] = {
+    "AccessControlPolicy": _shape(
+        Owner=_shape("ID", "DisplayName"), AccessControlList=_shape(Grant=(100, _GRANT))
+    ),
+    # Some clients send parts back as ListParts gave them, with their size and time.
+    "CompleteMultipartUpload": _shape(
+        Part=(10_000, _shape("PartNumber", "ETag", "Size", "LastModified", *_CHECKSUMS))
+    ),
+    "CORSConfiguration": _shape(CORSRule=(100, _CORS_RULE)),
+    "CreateBucketConfiguration": _shape("LocationConstraint", Tags=_shape(Tag=_TAGS)),
+    "Delete": _shape(
+        "Quiet", Object=(1000, _shape("Key", "VersionId", "ETag", "LastModifiedTime", "Size"))
+    ),
+    "LifecycleConfiguration": _shape(Rule=(1000, _LIFECYCLE_RULE)),
+    "LegalHold": _shape("Status"),
+    "ObjectLockConfiguration": _shape(
+        "ObjectLockEnabled", Rule=_shape(DefaultRetention=_shape("Mode", "Days", "Years"))
+    ),
+    "OwnershipControls": _shape(Rule=_shape("ObjectOwnership")),
+    "PublicAccessBlockConfiguration": _shape(
+        "BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"
+    ),
+    "Retention": _shape("Mode", "RetainUntilDate"),
+    "Tagging": _shape(TagSet=_shape(Tag=_TAGS)),
+    "VersioningConfiguration": _shape("Status", "MfaDelete"),
+}
+"""By the name of the outermost element."""
+
+UNSUPPORTED = frozenset({
+    "Transition", "NoncurrentVersionTransition", "Location", "Bucket", "ChecksumXXHASH3",
+    "ChecksumXXHASH64", "ChecksumXXHASH128", "DefaultEventHold", "EventHold", "EventHoldDuration",
+})  # fmt: skip
+"""Elements that S3 defines for features that the gateway lacks."""
+
+
+class ShapeCheck:
+    """Follows a parser through one document."""
+
+    def __init__(self, name: str) -> None:
+        self._open: list[tuple[str, Shape, dict[str, int]]] = [("", {name: (1, SHAPES[name])}, {})]
+
+    def enter(self, name: str) -> None:
+        """Check an element that begins. Raises MalformedXML, NotImplemented."""
+        parent, shape, counts = self._open[-1]
+        if not parent and name not in shape:
+            raise S3Error("MalformedXML", f"<{next(iter(shape))}> is wanted, not <{name}>")
+        if name not in shape:
+            code = "NotImplemented" if name in UNSUPPORTED else "MalformedXML"
+            raise S3Error(code, f"<{name}> is not supported in <{parent}>")
+        most, inner = shape[name]
+        counts[name] = counts.get(name, 0) + 1
+        if counts[name] > most:
+            raise S3Error("MalformedXML", f"<{parent}> takes at most {most} <{name}>")
+        self._open.append((name, inner, {}))
+
+    def leave(self) -> None:
+        """Note that the innermost element has ended."""
+        self._open.pop()

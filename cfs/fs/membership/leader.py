@@ -1,0 +1,76 @@
+"""Calls to the root leader, and to those of shards: whoever it is, through changes of it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import trio
+
+from cfs.core.errors import CfsError, Unavailable
+from cfs.core.ids import ROOT_GROUP
+from cfs.fs.membership.view import ClusterView
+from cfs.net.leaders import Leaders
+from cfs.net.ports import Calls
+
+ATTEMPT_S = 2.0
+
+
+class RootLeader:
+    """Finds the root leader and calls it."""
+
+    def __init__(self, calls: Calls, view: ClusterView) -> None:
+        self._calls = calls
+        self._view = view
+        self._leaders = Leaders(self._call, self._voters, attempt_s=ATTEMPT_S)
+
+    async def ask(
+        self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
+    ) -> Any:
+        """Call the leader; give the reply. One silent node costs `attempt_s` at most.
+
+        Raises as `Leaders.ask` does.
+        """
+        tried = self._view.root_leader
+        if tried is not None:  # of which others hear, too
+            self._leaders.known[ROOT_GROUP] = tried
+        deadline = trio.current_time() + timeout_s
+        try:
+            return await self._leaders.ask(
+                ROOT_GROUP, method, request, deadline=deadline, attempt_s=attempt_s
+            )
+        finally:
+            found = self._leaders.known.get(ROOT_GROUP)
+            if found is not None or self._view.root_leader == tried:
+                self._view.root_leader = found
+
+    async def begin(
+        self, group: int, method: str, request: Any, *, timeout_s: float, attempt_s: float
+    ) -> tuple[int, Any]:
+        """Call the leader of a group; give the node, too: it has what comes next."""
+        deadline = trio.current_time() + timeout_s
+        reply = await self._leaders.ask(
+            group, method, request, deadline=deadline, attempt_s=attempt_s
+        )
+        return self._leaders.known[group], reply
+
+    def _voters(self, group: int) -> Sequence[int]:
+        if group == ROOT_GROUP:  # this map may be older than the last change of its voters
+            return self._view.meta_nodes()
+        return next((g.voters for g in self._view.map.groups if g.group == group), ())
+
+    async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
+        reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
+        return reply
+
+    async def ask_any(self, method: str, request: Any) -> Any:
+        """Call every meta node in turn until one has an answer. Raises the last one's error."""
+        error: CfsError = Unavailable("the cluster map names no metadata node")
+        for node in self._view.meta_nodes():
+            try:
+                reply, _ = await self._calls.call(node, method, request, timeout_s=ATTEMPT_S)
+            except CfsError as other:
+                error = other
+            else:
+                return reply
+        raise error

@@ -1,0 +1,121 @@
+"""Renews this process's certificate: at half of its life, and when the authority changed.
+
+A renewal also brings the bundle of trusted authorities, so the three steps of changing the
+authority (`admin`) wait for everybody's. A fresh key is made each time; the old identity stays
+valid and in use until the new one is on disk, or the disk refused it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import trio
+
+from cfs.core.api import root
+from cfs.core.errors import CfsError, DeadlineExceeded
+from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.leader import RootLeader
+from cfs.fs.membership.view import ClusterView
+from cfs.net.certificates import make_request, new_key
+from cfs.net.identity import Identity
+from cfs.net.log import LOG
+from cfs.net.ports import Threads, WallClock
+
+LOOK_S = 2.0
+RETRY_S = 5.0
+COMPARE_S = 3600.0
+"""How often the cluster is asked for the time: this machine's clock may be wrong by years, and a
+certificate must neither end unnoticed nor be renewed every two seconds."""
+
+
+def renewed(member: Membership, key: bytes, reply: root.EnrolReply) -> tuple[Membership, Identity]:
+    """Put together what a renewal gives."""
+    identity = Identity(key, reply.certificate, reply.ca_bundle)
+    return msgspec.structs.replace(member, authority=reply.map.authority), identity
+
+
+class Renewal:
+    """Keeps the identity of one process in force."""
+
+    def __init__(
+        self,
+        *,
+        home: NodeDirectory,
+        view: ClusterView,
+        leader: RootLeader,
+        reload: Callable[[Identity], None],
+        clock: WallClock,
+        threads: Threads,
+    ) -> None:
+        self._home = home
+        self._view = view
+        self._leader = leader
+        self._reload = reload
+        self._clock = clock
+        self._threads = threads
+        self._ahead_ms = 0
+        """How far the cluster's clock is ahead of this machine's."""
+        self._compare_at = 0.0
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Renew whenever it is due; for ever."""
+        identity = await self._threads.run(self._home.identity)
+        member = await self._threads.run(self._home.membership)
+        task_status.started()
+        while True:
+            pause_s = LOOK_S
+            try:
+                if member.authority < self._view.map.authority or await self._due(identity):
+                    member, identity = await self._renew(member)
+                    self._reload(identity)
+                    LOG.info("certificate_renewed", serial=f"{identity.subject.serial:x}")
+            except CfsError as error:
+                LOG.warning("certificate_not_renewed", error=str(error))
+                pause_s = RETRY_S
+            await trio.sleep(pause_s)
+
+    async def _due(self, identity: Identity) -> bool:
+        """Tell whether half of the certificate's life is over, by the cluster's clock."""
+        if trio.current_time() >= self._compare_at:
+            await self._compare()
+        if not identity.needs_renewal(self._now_s()):
+            return False
+        await self._compare()  # this machine's clock may have been set since
+        return identity.needs_renewal(self._now_s())
+
+    def _now_s(self) -> float:
+        return (self._clock.time_ns() // 1_000_000 + self._ahead_ms) / 1000
+
+    async def _compare(self) -> None:
+        """Ask for the cluster's time; nodes of older versions do not tell theirs."""
+        request = root.GetMap(have_epoch=self._view.epoch)
+        try:
+            reply = await self._leader.ask("root.map", request)
+        except CfsError as error:
+            LOG.debug("clocks_not_compared", error=str(error))
+            self._compare_at = trio.current_time() + RETRY_S
+            return
+        self._view.offer(reply.map, reply.root_leader)
+        if reply.now_ms:
+            self._ahead_ms = reply.now_ms - self._clock.time_ns() // 1_000_000
+        self._compare_at = trio.current_time() + COMPARE_S
+
+    async def _renew(self, member: Membership) -> tuple[Membership, Identity]:
+        key = new_key()
+        request = root.RenewCertificate(csr=make_request(key))
+        try:
+            reply = await self._leader.ask("root.renew", request)
+        except DeadlineExceeded as error:
+            if not error.is_turned_away:
+                raise
+            # An older leader does not let in who was away: with what another node lends it does.
+            request = msgspec.structs.replace(request, interim=True)
+            reply = await self._leader.ask_any("root.renew", request)
+        self._view.offer(reply.map)
+        member, identity = renewed(member, key, reply)
+        try:
+            await self._threads.run(self._home.write_identity, member, identity)
+        except OSError as error:  # good for as long as this process lives
+            LOG.warning("certificate_not_kept", error=str(error))
+        return member, identity

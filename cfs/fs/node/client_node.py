@@ -1,0 +1,205 @@
+"""Wires a client: `Files` over a cluster, for a mount or for a program.
+
+async with open_files(Path("/var/lib/cfs/client")) as files:
+    await files.write_file("/hello", b"world")
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import trio
+
+from cfs.core.api import root
+from cfs.core.api.meta import Recall
+from cfs.core.api.methods import BY_NAME
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
+from cfs.fs.client.claim import Claim
+from cfs.fs.client.files import Files
+from cfs.fs.client.handover import Handed
+from cfs.fs.client.limits import Limits
+from cfs.fs.data.fetcher import Fetcher
+from cfs.fs.data.nodes import Nodes
+from cfs.fs.data.uploader import Uploader
+from cfs.fs.gateway import supervisor
+from cfs.fs.metrics import clients
+from cfs.fs.metrics.page import Page
+from cfs.fs.node.ports import Ports
+from cfs.fs.node.process import Process
+from cfs.fs.node.volume_keys import VolumeKeys
+from cfs.net.log import LOG
+
+PROBE_S = 10.0
+"""How long one attempt to reach the root leader may take: several elections."""
+RETRY_S = 0.5
+
+
+class ClientNode:
+    """A client of a cluster, not yet started."""
+
+    def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
+        self.files: Files
+        self.is_known = False
+        """`files` is there."""
+        self._others: list[Files] = []
+        self.also_show: list[Callable[[Page], None]] = []
+        """Services that start later in this process add their metrics here."""
+        self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
+
+    async def start(
+        self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[Handed]] | None = None,
+        *, exclusive: bool = False, wait_s: float = 0.0,
+    ) -> Files:  # fmt: skip
+        """Connect, then as `connect`; `wait_s` is how long the cluster may take to come up."""
+        process = self.process
+        await nursery.start(process.pool.run)
+        await nursery.start(process.view.run)
+        nursery.start_soon(process.renew)
+        if wait_s:
+            await wait_for_cluster(self._reach_leader, wait_s)
+        else:
+            await process.view.refresh()
+        return await connect(process, nursery, self._known, adopt, exclusive=exclusive)
+
+    async def _reach_leader(self) -> None:
+        await self.process.view.refresh()
+        await self.process.leader.ask("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
+
+    async def another(self, nursery: trio.Nursery) -> Files:
+        """Make a second client in this process, with leases of its own, once `start` is done."""
+        return await connect(self.process, nursery, self._others.append, beside=True)
+
+    def _known(self, files: Files) -> None:
+        self.files = files
+        self.is_known = True
+
+    async def observe(
+        self, nursery: trio.Nursery, show: Callable[[Page], None], *, patience_s: float = 0.0
+    ) -> None:
+        """Answer `/metrics`, with what `show` adds, and `/health`, if that is wanted."""
+
+        def show_all(page: Page) -> None:
+            if self.is_known:
+                clients.client(page, self.files, self._others)
+            for each in (show, *self.also_show):
+                each(page)
+
+        def ailment() -> str:
+            return clients.ailment(self.files if self.is_known else None, self._others)
+
+        await self.process.observe(nursery, show_all, ailment, patience_s=patience_s)
+
+    async def _recall(self, context: object, request: Recall, payload: object) -> object:
+        for files in self._others:
+            if files.client.session.id == request.session:
+                return await files.on_recall(context, request, payload)
+        return await self.files.on_recall(context, request, payload)
+
+
+async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) -> None:
+    """Repeat `probe` until it succeeds, and raise its last error after `wait_s`.
+
+    A cluster that rejects this client, as revoked or too old, is not waited for.
+    """
+    deadline = trio.current_time() + wait_s
+    reported = False
+    while True:
+        try:
+            return await probe()
+        except (Unavailable, DeadlineExceeded) as error:
+            if error.is_turned_away or error.is_outdated or trio.current_time() >= deadline:
+                raise
+            if not reported:
+                LOG.warning("cluster_awaited", wait_s=wait_s, error=str(error))
+                supervisor.notify_status(f"Waiting for the cluster: {error}")
+                reported = True
+        await trio.sleep(RETRY_S)
+
+
+async def connect(
+    process: Process, nursery: trio.Nursery, known: Callable[[Files], None],
+    adopt: Callable[[], Awaitable[Handed]] | None = None, *, exclusive: bool = False,
+    beside: bool = False,
+) -> Files:  # fmt: skip
+    """Make a client of a process that runs: volume keys, a session; its work goes on in `nursery`.
+
+    `known` is told of it before any leader may ask for a lease: `client.recall` is to lead there.
+
+    `exclusive`: no other client may use the file system. Raises EBUSY, naming who does.
+    `beside`: start even where another has it alone, and heed `Files.beside_exclusive`.
+    With `adopt`, called when all else is ready, go on with the session of another process.
+    """
+    section = process.configuration.client
+
+    keys = VolumeKeys(process)
+    sealer = await keys.sealer()
+    session = await process.leader.ask(
+        "root.session", root.NewSession(client=process.member.name), timeout_s=60
+    )
+    nodes = Nodes(lambda: process.view.map)
+    fetcher = Fetcher(
+        pool=process.pool,
+        cluster_map=lambda: process.view.map,
+        sealer=sealer,
+        threads=process.threads,
+        cache_bytes=section.cache_bytes,
+        refresh=process.view.refresh,
+        nodes=nodes,
+        keys=keys.fetch,
+        few_cores=process.ports.core_count <= 2,
+    )
+    uploader = Uploader(
+        pool=process.pool,
+        cluster_map=lambda: process.view.map,
+        sealer=sealer,
+        threads=process.threads,
+        session=lambda: session.session,
+        refresh=process.view.refresh,
+        nodes=nodes,
+        nursery=nursery,
+        keep=fetcher.keep,
+    )
+    files = Files(
+        pool=process.pool,
+        view=process.view,
+        uploader=uploader,
+        fetcher=fetcher,
+        clock=process.clock,
+        name=process.member.name,
+        limits=Limits(dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2),
+    )
+    # a call that a role may not make ends its connection
+    may_tell = process.member.role in BY_NAME["meta.accessed"].callers
+    files.client.access_times.kept = may_tell
+    nursery.start_soon(keys.follow, uploader, fetcher)
+    known(files)
+    handed = await adopt() if adopt is not None else None
+    own = session.session if handed is None else handed.session
+    await files.start(nursery, session=own)
+    if handed is not None:
+        files.take_over(handed)
+    claim = Claim(files.client, exclusive=exclusive)
+    try:
+        await claim.take()
+    except CfsError as error:
+        if beside and isinstance(error, FsError) and error.errno == errno.EBUSY:
+            files.beside_exclusive = True
+            return files
+        await files.close()
+        raise
+    nursery.start_soon(claim.keep)
+    return files
+
+
+@asynccontextmanager
+async def open_files(directory: Path) -> AsyncIterator[Files]:
+    """Give `Files` of the client enrolled in `directory`; commits everything at the end."""
+    node = ClientNode(directory)
+    async with trio.open_nursery() as nursery:
+        files = await node.start(nursery)
+        yield files
+        await files.close()
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,101 @@
+"""Finding the processes that serve a mount point, by their command lines."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from cfs.fs.gateway.fuse.mount_table import resolved
+from cfs.fs.node import processes
+
+_PATHS = ("--dir", "")
+"""Options of `cfs mount` whose value is a path of this machine; `""`: the mount point."""
+_VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Daemon:
+    """A process that serves a mount; its paths are absolute."""
+
+    pid: int
+    mountpoint: str
+    directory: Path
+    """Of the client."""
+    arguments: list[str]
+    """What `cfs` was given, from the word `mount` on."""
+
+    def has(self, option: str) -> bool:
+        """Tell whether the daemon was started with an option."""
+        return option in dict(_options(self.arguments[1:]))
+
+    def value(self, option: str) -> str:
+        """Return the value of one of the daemon's options; empty if it was not given."""
+        return dict(_options(self.arguments[1:])).get(option, "")
+
+
+def daemons(mountpoint: Path) -> list[Daemon]:
+    """Find who serves a mount point; one that was replaced is among them until it has ended."""
+    wanted = resolved(mountpoint)
+    return [daemon for daemon in all_daemons() if daemon.mountpoint == wanted]
+
+
+def daemons_of(directory: Path) -> list[Daemon]:
+    """Find who serves mounts as the client in a directory."""
+    wanted = Path(resolved(directory))
+    return [daemon for daemon in all_daemons() if daemon.directory == wanted]
+
+
+def all_daemons() -> list[Daemon]:
+    """Find every process of this machine that serves a mount, or stores what was written to one."""
+    return [
+        _daemon(pid, [os.fsdecode(word) for word in words if word])
+        for pid, words in processes.command_lines()
+        if b"mount" in words and b"--foreground" in words
+    ]
+
+
+def is_connected(pid: int) -> bool:
+    """Tell whether a daemon still has its connection to the kernel."""
+    try:
+        for entry in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # closed since the listing
+                if str(entry.readlink()) == "/dev/fuse":
+                    return True
+    except PermissionError:
+        return True
+    except OSError:
+        pass
+    return False
+
+
+def _daemon(pid: int, words: list[str]) -> Daemon:
+    """Read the command line of a `cfs mount`."""
+    try:
+        base = str(Path(f"/proc/{pid}/cwd").readlink())
+    except OSError:
+        base = "/"  # somebody else's: found by absolute paths only
+    arguments, named = ["mount"], {"": "", "--dir": ""}
+    for option, value in _options(words[words.index("mount") + 1 :]):
+        path = option in _PATHS and value
+        given = resolved(value, base=base) if path else value
+        named[option] = given
+        arguments += [word for word in (option, given) if word]
+    return Daemon(
+        pid=pid, mountpoint=named[""], directory=Path(named["--dir"]), arguments=arguments
+    )
+
+
+def _options(words: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield options and their values, either of which may be empty."""
+    rest = iter(words)
+    for word in rest:
+        option, equals, value = word.partition("=")
+        if not word.startswith("-"):
+            yield "", word
+        elif equals:
+            yield option, value
+        else:
+            yield word, next(rest, "") if word in _VALUED else ""

@@ -1,0 +1,174 @@
+"""Wires gateways: a client of the cluster, and the services that speak for it."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+
+from cfs.core.api.cluster import Role
+from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
+from cfs.core.api.s3 import Access, Key
+from cfs.core.errors import Refused
+from cfs.fs.client.files import Files
+from cfs.fs.gateway import supervisor
+from cfs.fs.gateway.https import ClusterCertificate
+from cfs.fs.gateway.s3.auth.access import AccessTable
+from cfs.fs.gateway.s3.gateway import Gateway, refuse
+from cfs.fs.gateway.s3.measured import Meter
+from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.fs.metrics import clients
+from cfs.fs.node.client_node import ClientNode
+from cfs.fs.node.process import Process
+from cfs.fs.node.s3_identity import current_groups
+from cfs.net.certificates import is_web_name
+from cfs.net.http.proxies import Network, TrustedProxies
+from cfs.net.http.service import Service
+
+_LOG = structlog.get_logger()
+
+STOP_S = 60.0
+"""At a stop, requests that are under way may take so long."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Place:
+    """Where programs find a gateway."""
+
+    host: str
+    """Empty: every address of the machine."""
+    port: int
+    domains: tuple[str, ...] = ()
+    """Under which buckets have names of their own."""
+    tls: Callable[[], ssl.SSLContext] | None = None
+    """Gives a certificate of the user's; or the cluster's is shown, if `https`."""
+    https: bool = False
+    proxies: tuple[Network, ...] = ()
+    """Load balancers whose forwarding headers are believed."""
+
+
+async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: str = "") -> None:
+    """Be a gateway until `nursery` is cancelled; then answer and store what is under way."""
+    stopped = trio.Event()
+
+    async def watch() -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            stopped.set()
+
+    nursery.start_soon(watch)
+    with trio.CancelScope(shield=True):
+        async with trio.open_nursery() as own:
+            node, meter = ClientNode(directory), Meter()
+            node.process.metrics = metrics or node.process.metrics
+            await node.observe(own, partial(clients.s3, meter=meter))
+            files = await node.start(own)
+            tls = await _certified(node.process, own, place) if place.https else place.tls
+            listen = partial(Service.run, host=place.host, port=place.port)
+            await serve_s3(
+                node.process, files, listen, stopped, tls=tls, meter=meter, domains=place.domains,
+                proxies=place.proxies,
+                ready=supervisor.notify_ready,
+            )  # fmt: skip
+            own.cancel_scope.cancel()
+
+
+async def _certified(
+    process: Process, nursery: trio.Nursery, place: Place
+) -> Callable[[], ssl.SSLContext]:
+    """Have the cluster make a certificate for the names of this gateway, for as long as it runs."""
+
+    async def ask(request: MakeWebCertificate) -> WebCertificate:
+        try:
+            reply = await process.leader.ask("root.web", request, timeout_s=20)
+        except Refused as error:
+            if process.member.role == Role.GATEWAY:
+                raise
+            raise Refused(
+                f"{process.directory} is a {process.member.role}'s: the cluster makes certificates "
+                "for https for the role gateway only; join with it, or give --certificate"
+            ) from error
+        made: WebCertificate = reply
+        return made
+
+    certificate = ClusterCertificate(
+        await names_of(place.host, place.domains), ask, lambda: process.view.map.authority,
+        process.clock,
+    )  # fmt: skip
+    await nursery.start(certificate.run)
+    return certificate.context
+
+
+async def names_of(host: str, domains: Iterable[str]) -> list[str]:
+    """Give the names and addresses under which programs may find a gateway that listens at `host`.
+
+    Buckets are names below the domains, and below `localhost`.
+    """
+    names = [name for domain in (*domains, "localhost") for name in (domain, f"*.{domain}")]
+    own = host or socket.gethostname()
+    found = [own, "127.0.0.1", "::1"]
+    with suppress(OSError):
+        for *_, canonical, address in await trio.socket.getaddrinfo(
+            own, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME
+        ):
+            found += [canonical, str(address[0]).partition("%")[0]]
+    return list(dict.fromkeys([*names, *(name for name in found if is_web_name(name))]))
+
+
+async def serve_beside(node: ClientNode, sock: socket.socket, stopped: trio.Event) -> None:
+    """Serve S3 on a socket that listens, from the process of a mount, until it is to end."""
+    async with trio.open_nursery() as nursery:
+        files = await node.another(nursery)
+        meter, listen = Meter(), partial(Service.serve, sockets=[sock])
+        node.also_show.append(partial(clients.s3, meter=meter))
+        await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
+        nursery.cancel_scope.cancel()
+
+
+async def serve_s3(
+    process: Process, files: Files, listen: Callable[..., Awaitable[None]], stopped: trio.Event,
+    *, tls: Callable[[], ssl.SSLContext] | None = None, meter: Meter | None = None,
+    stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
+    ready: Callable[[], None] = lambda: None,
+) -> None:  # fmt: skip
+    """Answer S3 from a client until `stopped`; then open requests have `stop_s`, and it closes."""
+
+    async def ask() -> Access | None:
+        reply = await process.leader.ask("root.keys", GetVolumeKeys(access=True), timeout_s=20)
+        table: Access | None = reply.access
+        if table is None and process.member.role == Role.READER:
+            raise Refused("a reader cannot be a gateway; join with the role gateway")
+        return table
+
+    async def groups(key: Key) -> tuple[int, ...] | None:
+        return await process.threads.run(current_groups, key.user, key.uid)
+
+    access = AccessTable(ask, groups)
+    gateway = Gateway(
+        files=files, access=access, clock=process.clock, threads=process.threads,
+        entropy=process.entropy, hosts=Hosts(domains), proxies=TrustedProxies(proxies),
+    )  # fmt: skip
+    service = Service(
+        (meter or Meter()).wrap(gateway.answer), name="s3", refuse=refuse,
+        tls=tls, entropy=process.entropy,
+    )  # fmt: skip
+    async with trio.open_nursery() as nursery:
+        await nursery.start(access.run)
+        nursery.start_soon(gateway.expiry.run)
+        nursery.start_soon(gateway.migration.run)
+        await nursery.start(partial(listen, service))
+        where = [f"{host}:{port}" for host, port in service.addresses]
+        _LOG.info("s3_served", addresses=where)
+        ready()
+        await stopped.wait()
+        await service.stop(stop_s)
+        await files.close()
+        nursery.cancel_scope.cancel()

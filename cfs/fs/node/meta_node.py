@@ -1,0 +1,299 @@
+"""Wires a metadata node: Raft host, shard service, root group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import lmdb
+import structlog
+import trio
+
+from cfs.core import levels
+from cfs.core.api import root
+from cfs.core.api.cluster import Role
+from cfs.core.api.meta import Empty, Recall
+from cfs.core.errors import CfsError, Corrupt
+from cfs.core.formats import UNREADABLE
+from cfs.core.ids import ROOT_GROUP
+from cfs.core.machine import StateMachine
+from cfs.core.meta.shard import Shard
+from cfs.core.root.machine import RootMachine
+from cfs.core.session_numbers import SessionNumbers
+from cfs.fs.client.files import Files
+from cfs.fs.data.fragment_client import FragmentClient
+from cfs.fs.data.fragments import Fragments, ReadCounters
+from cfs.fs.data.uploader import Uploader
+from cfs.fs.gateway import supervisor
+from cfs.fs.membership.heartbeat import HeartbeatSender
+from cfs.fs.meta.journal.service import JournalService
+from cfs.fs.meta.log.log_owner import NOTE_NAME, require_own_log, votes
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.replicas.examiner import Examiner
+from cfs.fs.meta.replicas.host import Host
+from cfs.fs.meta.replicas.peers import PoolSender
+from cfs.fs.meta.replicas.rebuild import begin_empty
+from cfs.fs.meta.service import MetaService
+from cfs.fs.meta.shard.packer import Packer
+from cfs.fs.meta.state.exporter import Exporter
+from cfs.fs.meta.state.state import State
+from cfs.fs.meta.transactions.leaders import Leaders
+from cfs.fs.metrics import nodes
+from cfs.fs.metrics.cluster import ClusterFigures
+from cfs.fs.metrics.page import Page
+from cfs.fs.node.client_node import connect
+from cfs.fs.node.ports import Ports
+from cfs.fs.node.process import Process
+from cfs.fs.node.site_link import SiteLinks
+from cfs.fs.node.version import VERSION
+from cfs.fs.node.volume_keys import VolumeKeys
+from cfs.fs.root import bootstrap
+from cfs.fs.root.health.skew import AgreedClock
+from cfs.fs.root.office import RootOffice
+from cfs.fs.root.segments.rewriter import DataPath
+from cfs.fs.root.upgrade import MOUNTS_MAX
+from cfs.net.handlers import Handler
+from cfs.net.peer import Peer
+
+_LOG = structlog.get_logger()
+
+SESSION_RETRY_S = 0.5
+
+
+class MetaNode:
+    """A metadata node of a cluster."""
+
+    def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
+        self._clients: list[Files] = []
+        self.process = process = Process(
+            directory, handlers={"client.recall": self._recall}, ports=ports
+        )
+        node = process.member.node_id
+        begins_empty = process.home.begins_empty()
+        self._open(directory, rebuilt=begins_empty)
+        begin_empty(self.log, self.state, process.home.rebuilding())
+        self.host: Host = Host(
+            node=node,
+            log=self.log,
+            state=self.state,
+            machines=self._machine,
+            send=PoolSender(node=node, pool=process.pool, disk_full=self._is_disk_full),
+            threads=process.threads,
+            seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
+            inline_log=process.ports.inline_log,
+        )
+        if begins_empty:
+            process.home.write_rebuilding({})
+        self.exporter = Exporter(self.host)
+        self.examiner = Examiner(self.host, process.home)
+        self._session = 0
+        self._numbers = SessionNumbers(key=process.home.session_key())
+        uploader = self._uploader = Uploader(
+            pool=process.pool,
+            cluster_map=lambda: process.view.map,
+            sealer=None,
+            threads=process.threads,
+            session=lambda: self._session,
+            refresh=process.view.refresh,
+        )
+        pack_after_s = process.configuration.meta.pack_after_s
+        self.packer = Packer(uploader=uploader, clock=process.clock, after_s=pack_after_s)
+        self.service = MetaService(
+            host=self.host,
+            clock=process.clock,
+            shard_count=lambda: process.view.map.shard_count,
+            workers=(self._pack,),
+            trash_clock=AgreedClock(process.clock, lambda: process.view.ahead_ms),
+            level=lambda: process.view.map.level,
+            belongs=self._numbers.belongs,
+            is_full=self.host.room.is_full,
+            admit=self.host.catch_up.admit,
+        )
+        self.journals = JournalService(self.host, self.service.led, self._numbers.belongs)
+        self.leaders = Leaders(
+            node=node, pool=process.pool, cluster_map=lambda: process.view.map,
+            handlers={**self.service.handlers, **self.journals.handlers},
+        )  # fmt: skip
+        self.service.transactions.leaders = self.leaders
+        self.office = self._root_office(uploader)
+        self.leaders.serve(self.office.handlers)
+
+    def _is_disk_full(self) -> bool:
+        return bool(self.host.room.lacks)
+
+    def _root_office(self, uploader: Uploader) -> RootOffice:
+        process = self.process
+        return RootOffice(
+            home=process.home,
+            member=process.member,
+            host=self.host,
+            view=process.view,
+            calls=process.pool,
+            shards=self.leaders,
+            clock=process.clock,
+            entropy=process.entropy,
+            threads=process.threads,
+            data=self._data(uploader),
+            connect=self._connect,
+            scrub_days=process.configuration.meta.scrub_days,
+            links=SiteLinks(process.directory, lambda: self.office.vault),
+            number=self._numbers.make,
+            outgrown=process.outgrown,
+        )
+
+    def _data(self, uploader: Uploader) -> DataPath:
+        """Give the root leader's way to segments."""
+        return DataPath(
+            reader=Fragments(
+                client=FragmentClient(self.process.pool),
+                nodes=uploader.nodes,
+                refresh=self.process.view.refresh,
+                counters=ReadCounters(),
+            ),
+            uploader=uploader,
+            ready=self._have_session,
+        )
+
+    def _open(self, directory: Path, *, rebuilt: bool) -> None:
+        """Open log and state. Raises Corrupt, or Refused (another's, none); both say what to do."""
+        process = self.process
+        log_directory = process.ports.log_directory()
+        member = process.member
+        require_own_log(
+            log_directory,
+            process.ports.note(NOTE_NAME),
+            owner=(member.cluster_id, member.node_id),
+            entropy=process.entropy,
+            must_be=votes(process.view.map, member.node_id) and process.home.genesis() is None,
+            rebuilt=rebuilt,
+            advice=(
+                f"mount its disk, then start {member.name}; if the log is lost for good: "
+                f"cfs node rebuild-meta --dir {directory}"
+            ),
+        )
+        try:
+            self.log = Wal(
+                log_directory,
+                doubt_short_tails=False,
+                reserve_bytes=process.ports.meta_reserve_bytes,
+            )
+            self.store = process.ports.state_store()
+            self.state = State(self.store)
+        except (Corrupt, lmdb.Error, *UNREADABLE) as error:
+            raise Corrupt(
+                f"what {process.member.name} keeps is damaged ({error}); nothing is lost while its "
+                f"peers are there: run 'cfs node rebuild-meta --dir {directory}', then start it"
+            ) from error
+
+    @property
+    def handlers(self) -> Mapping[str, Handler]:
+        """Every method a metadata node answers."""
+        return {
+            **self.service.handlers,
+            **self.journals.handlers,
+            **self.office.handlers,
+            **self.examiner.handlers,
+            **self.exporter.handlers,
+            "raft.messages": self.host.on_raft_messages,
+            "raft.snapshot": self.host.on_snapshot_chunk,
+        }
+
+    async def run(self, nursery: trio.Nursery) -> None:
+        """Serve until cancelled. Raises what makes going on impossible, by name."""
+        process = self.process
+        server = await process.listen(self.handlers)
+        self._heartbeat = HeartbeatSender(
+            node_id=process.member.node_id,
+            view=process.view,
+            leader=process.leader,
+            started_ms=process.started_ms,
+            version=VERSION,
+            clock=process.clock,
+            host=self.host,
+            meta_bytes=lambda: (self.log.bytes_used(), self.store.bytes_used()),
+            counters=self.counters,
+            memory=process.ports.memory_bytes,
+            older_mounts=lambda: _older_mounts(server.peers),
+        )
+        self._cluster = ClusterFigures(self.office)
+        await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
+        await nursery.start(process.pool.run)
+        await nursery.start(process.view.run)
+        await nursery.start(self.host.run)
+        bootstrap.start_groups(self.host, process.home)
+        await nursery.start(self.service.run)
+        await nursery.start(self.office.run)
+        await nursery.start(self._heartbeat.run)
+        if process.metrics:
+            nursery.start_soon(self._cluster.run)
+        nursery.start_soon(process.renew)
+        nursery.start_soon(self.exporter.run)
+        nursery.start_soon(self.journals.run, self.leaders)
+        _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
+        supervisor.notify_ready()
+        await server.run()
+
+    def _show(self, page: Page) -> None:
+        beat = self._heartbeat.last
+        if beat is not None:
+            writes, packed = self.host.writer.writes, self.packer.packed_chunks
+            nodes.meta(page, beat, log_writes=writes, packed=packed)
+            self._cluster.show(page)
+
+    def counters(self) -> dict[str, int]:
+        """Give what this process counts."""
+        return {
+            **self.process.counters.snapshot(),
+            "chunks_packed": self.packer.packed_chunks,
+            "journal_records": self.journals.kept_count,
+        }
+
+    async def _connect(self, nursery: trio.Nursery) -> Files:
+        """Make a client for a job, one that lives in `nursery`."""
+
+        def known(files: Files) -> None:
+            self._clients.append(files)
+            nursery.start_soon(forget, files)
+
+        async def forget(files: Files) -> None:
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._clients.remove(files)
+
+        return await connect(self.process, nursery, known, beside=True)
+
+    async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
+        for files in self._clients:
+            if files.client.session.id == request.session:
+                return await files.on_recall(context, request, payload)
+        return Empty()
+
+    def _machine(self, group: int) -> StateMachine:
+        if group == ROOT_GROUP:
+            return RootMachine()
+        return Shard(self.process.view.map.site, group - 1)
+
+    async def _pack(self, led: object) -> None:
+        await self._have_session()
+        await self.packer.run(led)  # type: ignore[arg-type]
+
+    async def _have_session(self) -> None:
+        """Wait until the uploader may name segments."""
+        while not self._session:
+            try:
+                name = f"packer of {self.process.member.name}"
+                reply = await self.process.leader.ask("root.session", root.NewSession(client=name))
+                # what the dedupe index says is believed with proof only
+                self._uploader.sealer = await VolumeKeys(self.process).sealer()
+                self._session = reply.session
+            except CfsError as error:
+                _LOG.info("packer_waits", error=str(error))
+                await trio.sleep(SESSION_RETRY_S)
+
+
+def _older_mounts(peers: Iterable[Peer]) -> list[str]:
+    """Name some mounts whose software is older than this one's."""
+    newest = levels.newest()
+    names = {p.name for p in peers if p.newest < newest and p.role in (Role.CLIENT, Role.READER)}
+    return sorted(names)[:MOUNTS_MAX]

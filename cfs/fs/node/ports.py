@@ -1,0 +1,125 @@
+"""What a process asks of the machine it runs on, in one value: the real one here, or a simulator's.
+
+The role modules reach the machine through nothing else, so that the whole of their wiring runs
+unchanged under the simulator (`tests/sim`).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Protocol
+
+from cfs.core.kv import InstantStore
+from cfs.fs.disk.port import Directory
+from cfs.fs.disk.real import RealDirectory
+from cfs.fs.disk.whole import FileNote, Note
+from cfs.fs.kv.lmdb_store import LmdbStore, largest_map_bytes
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.heartbeat import rss_anon_bytes
+from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
+from cfs.fs.node.address import NodeTransport
+from cfs.fs.node.configuration import FILE_NAME, Configuration, load
+from cfs.fs.store.place import DiskPath, DiskPlace, path_of
+from cfs.net.counters import Counters
+from cfs.net.identity import Identity
+from cfs.net.ports import Entropy, Threads, Transport, WallClock
+from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+
+
+class Network(Transport, Protocol):
+    """A transport whose identity can be replaced while it is in use."""
+
+    def reload(self, identity: Identity) -> None:
+        """Show another certificate from now on."""
+        ...
+
+
+class Ports(Protocol):
+    """The machine, as one process sees it."""
+
+    home: NodeDirectory
+    configuration: Configuration
+    clock: WallClock
+    entropy: Entropy
+    threads: Threads
+    core_count: int
+    inline_log: bool
+    """Write a metadata node's log in the event loop: for the simulator."""
+    meta_reserve_bytes: int
+    """Preallocated for a metadata node's log, and again for its state, against a full disk."""
+
+    def network(self, counters: Counters) -> Network:
+        """Give the transport that shows this node's identity."""
+        ...
+
+    def log_directory(self) -> Directory:
+        """Lock the directory of the metadata log."""
+        ...
+
+    def state_store(self) -> InstantStore:
+        """Open the store of the metadata state."""
+        ...
+
+    def disks(self) -> Sequence[DiskPlace | DiskPath]:
+        """Say where a storage node's disks should be."""
+        ...
+
+    def note(self, name: str) -> Note:
+        """Give a small file of the node's directory."""
+        ...
+
+    def memory_bytes(self) -> int:
+        """Give this process's anonymous memory."""
+        ...
+
+
+class SystemPorts:
+    """The machine itself; the process lives in `directory`."""
+
+    inline_log = False
+    meta_reserve_bytes = 32 << 20
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.home = NodeDirectory(directory)
+        self.configuration = load(directory / FILE_NAME)
+        self.clock: WallClock = SystemClock()
+        self.entropy: Entropy = SystemEntropy()
+        self.threads: Threads = TrioThreads()
+        self.core_count = len(os.sched_getaffinity(0))
+
+    def network(self, counters: Counters) -> Network:
+        """See `Ports.network`."""
+        return NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
+
+    def log_directory(self) -> Directory:
+        """See `Ports.log_directory`."""
+        return RealDirectory(self.directory / "wal")
+
+    def state_store(self) -> InstantStore:
+        """See `Ports.state_store`."""
+        path = self.directory / "state"
+        member = self.home.membership()
+        path.mkdir(parents=True, exist_ok=True)
+        require_own_state(
+            FileNote(path / STATE_NAME),
+            owner=(member.cluster_id, member.node_id),
+            name=str(path),
+        )
+        return LmdbStore(path, map_bytes=largest_map_bytes(), reserve_bytes=self.meta_reserve_bytes)
+
+    def disks(self) -> list[DiskPath]:
+        """See `Ports.disks`."""
+        configured = self.configuration.storage.disks
+        paths = [self.directory / d for d in configured] or [self.directory / "disk"]
+        return [path_of(path) for path in paths]
+
+    def note(self, name: str) -> Note:
+        """See `Ports.note`."""
+        return FileNote(self.directory / name)
+
+    def memory_bytes(self) -> int:
+        """See `Ports.memory_bytes`."""
+        return rss_anon_bytes()

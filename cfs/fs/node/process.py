@@ -1,0 +1,211 @@
+"""What every CFS process is made of: identity, transport, cluster view, connections.
+
+The role modules (`meta_node`, `storage_node`, `client_node`) add theirs. Wiring happens here and
+there only; everything below is handed what it needs.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import importlib
+import os
+import signal
+import tempfile
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import trio
+
+from cfs.core.errors import NotFound, Unavailable, cause_of
+from cfs.fs.membership.directory import Membership
+from cfs.fs.membership.leader import RootLeader
+from cfs.fs.membership.renewal import Renewal
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.node import processes
+from cfs.fs.node.configuration import FILE_NAME, Configuration, load
+from cfs.fs.node.malloc import DATA, Memory, give_back, keep_freed
+from cfs.fs.node.ports import Ports, SystemPorts
+from cfs.fs.node.stopping import mounts_stored
+from cfs.net.counters import Counters
+from cfs.net.handlers import Handler
+from cfs.net.log import LOG
+from cfs.net.pool import Pool
+from cfs.net.rpc import Outgrown, Server
+from cfs.net.usage import Usage
+
+if TYPE_CHECKING:
+    from cfs.fs.metrics.page import Page
+
+BEFORE_STOP_S = 3.0
+GARBAGE = 50_000, 20, 50
+"""Objects more than before, and rounds of one generation, after which Python looks for cycles."""
+
+
+class Process:
+    """One process of a cluster, by its node directory; `ports`: the machine it runs on."""
+
+    def __init__(
+        self,
+        directory: Path,
+        *,
+        handlers: Mapping[str, Handler] | None = None,
+        ports: Ports | None = None,
+    ) -> None:
+        self.directory = directory
+        self.ports: Ports = ports or SystemPorts(directory)
+        self.home = self.ports.home
+        self.configuration = self.ports.configuration
+        self.member: Membership = self.home.membership()
+        self.clock = self.ports.clock
+        self.entropy = self.ports.entropy
+        self.threads = self.ports.threads
+        self.counters = Counters()
+        self.outgrown = Outgrown()
+        self.usage = Usage()
+        self.metrics = self.configuration.metrics.listen
+        """Where `/metrics` and `/health` are answered; empty: nowhere."""
+        self.started_ms = self.clock.time_ns() // 1_000_000
+        self.transport = self.ports.network(self.counters)
+        known = self.home.load_map()
+        if known is None:
+            raise NotFound(f"{directory} holds no cluster map; enrol it again")
+        self.view = ClusterView(
+            known, node_id=self.member.node_id, save=self.home.save_map, threads=self.threads
+        )
+        self.pool = Pool(
+            transport=self.transport,
+            resolve=self.view.resolve,
+            name_of=self.view.name_of,
+            epoch=lambda: self.view.epoch,
+            on_epoch=self.view.on_epoch,
+            refused=self.view.refused,
+            level=lambda: self.view.map.level,
+            handlers=handlers,
+            counters=self.counters,
+        )
+        self.view.attach(self.pool)
+        self.view.watch(lambda _map: self.pool.close_old())
+        self.leader = RootLeader(self.pool, self.view)
+
+    async def listen(self, handlers: Mapping[str, Handler]) -> Server:
+        """Bind the node's address. Raises ProcessError when it is taken."""
+        try:
+            listener = await self.transport.listen(self.member.host, self.member.port)
+        except Unavailable as error:
+            message = f"{error}; see 'ss -ltnp' for who has it"
+            raise processes.ProcessError(message) from None
+        server = Server(
+            listener=listener,
+            handlers=self.usage.wrap(handlers),
+            epoch=lambda: self.view.epoch,
+            on_epoch=self.view.on_epoch,
+            refused=self.view.refused,
+            level=lambda: self.view.map.level,
+            counters=self.counters,
+            outgrown=self.outgrown,
+        )
+        self.view.watch(lambda _map: server.close_refused())
+        return server
+
+    async def observe(
+        self, nursery: trio.Nursery, show: Callable[[Page], None], ailment: Callable[[], str],
+        *, patience_s: float = 0.0,
+    ) -> None:  # fmt: skip
+        """Answer `/metrics` and `/health` in `nursery` if that is wanted; see `cfs.fs.node.metrics`."""
+        if self.metrics:
+            serve = importlib.import_module("cfs.fs.node.metrics").serve  # most do without
+            await nursery.start(
+                functools.partial(serve, self, show, ailment, patience_s=patience_s)
+            )
+
+    async def renew(self) -> None:
+        """Keep the certificate in force: at half of its life, and when the authority changed."""
+        await Renewal(
+            home=self.home,
+            view=self.view,
+            leader=self.leader,
+            reload=self.transport.reload,
+            clock=self.clock,
+            threads=self.threads,
+        ).run()
+
+
+def configuration_of(directory: Path) -> Configuration:
+    """Read a node directory's configuration. Raises ConfigurationError."""
+    return load(directory / FILE_NAME)
+
+
+def _put_off(*numbers: signal.Signals) -> list[int]:
+    """Let signals that come while nobody listens end nothing; give those that came.
+
+    At the start they are heard a moment later. At the end the process ends anyhow, and killed
+    before it has said so, it would count as one that lost something.
+    """
+    came: list[int] = []
+    for number in numbers:
+        signal.signal(number, lambda number, _frame: came.append(number))
+    return came
+
+
+def run_until_signal(
+    directory: Path,
+    main: Callable[[trio.Nursery], Awaitable[None]],
+    *,
+    name: str,
+    claim: bool = True,
+    before_stop: Callable[[], Awaitable[None]] | None = None,
+    memory: Memory = DATA,
+) -> None:
+    """Run `main(nursery)` until SIGTERM or SIGINT; claims the directory, configures logs.
+
+    Without `claim`, `main` does: another process has the directory still. After the signal a node
+    waits for mounts here that still store (`stopping`); then `before_stop` has `BEFORE_STOP_S` to
+    take leave.
+
+    What ends it otherwise is logged, left with the claim (`processes.failure`), and raised.
+    """
+    from cfs.fs.node import logs  # noqa: PLC0415 - short commands do without
+
+    configuration = configuration_of(directory)
+    logs.configure(configuration.log, directory)
+    if claim:
+        processes.claim(directory)
+    # a node's files are its own; what a mount tells the system, others are to read
+    os.umask(0o022 if name == "client" else 0o077)
+    tempfile.tempdir = str(directory)  # the system's may be small, or in memory
+    keep_freed(memory)
+    gc.freeze()  # what is imported stays
+    gc.set_threshold(*GARBAGE)
+
+    early = _put_off(signal.SIGTERM, signal.SIGINT)
+
+    async def supervise() -> None:
+        async with trio.open_nursery() as nursery:
+            with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+                if early:
+                    return
+                nursery.start_soon(give_back, memory)
+                nursery.start_soon(main, nursery)
+                async for number in signals:
+                    LOG.info("process_stop", role=name, signal=signal.Signals(number).name)
+                    if name in {"meta", "storage"}:
+                        await mounts_stored(directory)
+                    if before_stop is not None:
+                        with trio.move_on_after(BEFORE_STOP_S):
+                            await before_stop()
+                    break
+            nursery.cancel_scope.cancel()
+
+    from cfs.fs.node.version import VERSION  # noqa: PLC0415 - short commands do without
+
+    LOG.info("process_start", role=name, directory=str(directory), version=VERSION)
+    try:
+        trio.run(supervise, strict_exception_groups=True)
+    except BaseException as error:
+        why = str(cause_of(error) or repr(error))
+        LOG.critical("process_failed", role=name, error=why)
+        processes.leave(directory, why)
+        raise
+    processes.leave(directory)

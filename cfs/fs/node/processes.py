@@ -1,0 +1,185 @@
+"""Starting, finding and stopping the processes of a node directory.
+
+A serving process holds `run.pid` in its node directory: its process id and start time, so that a
+reused id is never taken for it; when it ends it adds how. Without that it was killed.
+
+`cfs up` and `cfs mount` start processes that outlive the terminal; under systemd the unit does that
+instead and `cfs serve` stays in the foreground.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from cfs.core.errors import CfsError
+from cfs.fs.gateway import supervisor
+
+PID_FILE = "run.pid"
+_ENDED = "ended"
+_POLL_S = 0.05
+
+
+class ProcessError(CfsError):
+    """A process could not be started or stopped; the message says why."""
+
+    exit_code = 3
+
+
+def claim(directory: Path) -> None:
+    """Write this process into `directory`. Raises ProcessError when another one runs there."""
+    other = running(directory)
+    if other is not None and other != os.getpid():
+        raise ProcessError(f"{directory} is in use by process {other}; that has to end first")
+    (directory / PID_FILE).write_text(f"{os.getpid()} {_start_time(os.getpid())}\n")
+
+
+def leave(directory: Path, why: str = "") -> None:
+    """Add to the claim of this process that it ends, and `why` if not as it should."""
+    if running(directory) == os.getpid():
+        with contextlib.suppress(OSError), (directory / PID_FILE).open("a") as claimed:
+            claimed.write(f"{_ENDED} {why.splitlines()[0] if why else ''}\n")
+
+
+def failure(directory: Path) -> str | None:
+    """Tell why the last process on `directory` ended as it should not; None: it did not."""
+    try:
+        lines = (directory / PID_FILE).read_text().splitlines()
+    except OSError:
+        return None  # it gave its work to another one
+    if running(directory) is not None:
+        return None
+    word, _, why = lines[-1].partition(" ") if lines else ("", "", "")
+    return why or None if word == _ENDED else "its process was killed"
+
+
+def running(directory: Path) -> int | None:
+    """Give the id of the process that runs on `directory`, if one does."""
+    try:
+        words = (directory / PID_FILE).read_text().split()
+        pid, started = int(words[0]), words[1]
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, IndexError):
+        return _by_command_line(directory)  # the disk below it died, or was cut in the middle
+    return pid if _start_time(pid) == started else None
+
+
+def _by_command_line(directory: Path) -> int | None:
+    """Find a process that was started with `--dir DIRECTORY`, looking at every process."""
+    wanted = os.fsencode(directory.absolute())
+    for pid, words in command_lines():
+        if pid != os.getpid() and b"--dir" in words and words[words.index(b"--dir") + 1] == wanted:
+            return pid
+    return None
+
+
+def command_lines() -> Iterator[tuple[int, list[bytes]]]:
+    """Yield the id and the words of every process that still is there."""
+    for entry in Path("/proc").iterdir():
+        if not entry.name.isdigit():
+            continue
+        try:
+            words = (entry / "cmdline").read_bytes().split(b"\0")
+        except OSError:
+            continue
+        yield int(entry.name), words
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """Return the environment that a process was started with; empty if it cannot be read."""
+    try:
+        variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return {}
+    return dict(os.fsdecode(one).split("=", 1) for one in variables if b"=" in one)
+
+
+def alive(pid: int) -> bool:
+    """Tell whether a process is there and has not ended."""
+    return _start_time(pid) is not None
+
+
+def start(
+    arguments: list[str], directory: Path, output: Path | None, *, patience_s: float = 60.0,
+    tries: int = 2, environment: Mapping[str, str] | None = None,
+) -> int:  # fmt: skip
+    """Start `cfs ARGUMENTS` in the background; its output goes to `output`. Give its id.
+
+    Without `output` it shares the output of this process, which is the journal in a systemd unit.
+
+    One that a signal ended is tried again, as systemd would: LMDB may crash on a damaged index,
+    which is built anew at the next start. It neither keeps the present directory busy nor takes
+    modules from there, so paths in `arguments` are absolute.
+    """
+    if output is not None:
+        output.parent.mkdir(parents=True, exist_ok=True)
+    with contextlib.nullcontext() if output is None else output.open("ab") as sink:
+        process = subprocess.Popen(  # noqa: S603 - our own program and arguments
+            [sys.executable, "-P", "-m", "cfs.cli.main", *arguments],
+            cwd="/",
+            stdin=subprocess.DEVNULL,
+            stdout=sink,
+            stderr=sink,
+            start_new_session=True,
+            env={**os.environ, **(environment or {}), supervisor.BACKGROUND: "1"},
+        )
+    deadline = time.monotonic() + patience_s
+    while running(directory) != process.pid:
+        code = process.poll()
+        if code is not None and code < 0 and tries > 1:
+            return start(
+                arguments, directory, output, patience_s=patience_s, tries=tries - 1,
+                environment=environment,
+            )  # fmt: skip
+        if code is not None:
+            why = "see the journal" if output is None else last_line(output)
+            raise ProcessError(f"'cfs {' '.join(arguments)}' ended at once: {why}")
+        if time.monotonic() > deadline:
+            log = output or "the journal"
+            raise ProcessError(f"'cfs {' '.join(arguments)}' did not start; see {log}")
+        time.sleep(_POLL_S)
+    return process.pid
+
+
+def stop(directory: Path, *, patience_s: float) -> bool:
+    """End the process on `directory`, by force after `patience_s`; False when none ran."""
+    pid = running(directory)
+    if pid is None:
+        return False
+    for number, wait_s in ((signal.SIGTERM, patience_s), (signal.SIGKILL, 5.0)):
+        try:
+            os.kill(pid, number)
+        except ProcessLookupError:
+            return True
+        deadline = time.monotonic() + wait_s
+        while time.monotonic() < deadline:
+            if running(directory) != pid:
+                return True
+            time.sleep(_POLL_S)
+    raise ProcessError(f"process {pid} on {directory} does not end; see 'ps {pid}'")
+
+
+def _start_time(pid: int) -> str | None:
+    """Give a process's start time in clock ticks since boot; None when it is gone or a zombie."""
+    try:
+        text = Path(f"/proc/{pid}/stat").read_text()
+    except OSError:
+        return None
+    fields = text.rpartition(")")[2].split()
+    return None if fields[0] in {"Z", "X"} else fields[19]
+
+
+def last_line(output: Path) -> str:
+    """Give the last line a process wrote; a disk that died says nothing."""
+    try:
+        lines = output.read_text(errors="replace").strip().splitlines()
+    except OSError:
+        lines = []
+    return lines[-1] if lines else "no message"

@@ -1,0 +1,253 @@
+"""Wires the way to the other site: this one's identity there, and a process of that cluster.
+
+The identity is a node's directory, `DIR/site`, on whichever metadata node leads; the root group
+keeps its files as a wrapped secret, so the next leader has it, too.
+"""
+
+from __future__ import annotations
+
+import functools
+import secrets
+import shutil
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+
+from cfs.cli.ask import ask_root
+from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
+from cfs.core.api.root import GetVolumeKeys
+from cfs.core.errors import (
+    CfsError,
+    Malformed,
+    NotFound,
+    Refused,
+)
+from cfs.core.kv import Reader
+from cfs.core.root import commands
+from cfs.core.root.machine import read_secret
+from cfs.core.root.sites import SECRET_LINK
+from cfs.fs.client.files import Files
+from cfs.fs.data.fragment_client import FragmentClient
+from cfs.fs.data.fragments import Fragments, ReadCounters
+from cfs.fs.data.nodes import Nodes
+from cfs.fs.disk.whole import write_whole
+from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.join import join
+from cfs.fs.node.client_node import connect
+from cfs.fs.node.configuration import Configuration, NodeSection, write_configuration
+from cfs.fs.node.process import Process
+from cfs.fs.root.bootstrap import Followed
+from cfs.fs.root.keys.vault import VOLUME_KEY_BYTES, Vault
+from cfs.fs.root.replica import RootReplica
+from cfs.net.certificates import subject_of
+from cfs.net.handlers import Handler
+from cfs.net.identity import Identity
+from cfs.net.pool import Pool
+from cfs.net.tasks import open_tasks
+
+DIRECTORY = "site"
+FILES = ("identity/identity.pem", "identity/ca.pem", "identity/member", "map", "cfs.toml")
+PIECE_S = 60.0
+BEGIN_S = 90.0
+KEEP_S = 5.0
+
+
+def enrol(token: str, directory: Path, name: str) -> dict[str, bytes]:
+    """Become a member of the other site; give the files of the directory. Blocks."""
+    shutil.rmtree(directory, ignore_errors=True)
+    try:
+        trio.run(_join, token, directory, name)
+    except (Refused, Malformed) as error:
+        raise type(error)(_of_invitation(str(error))) from None
+    write_configuration(directory, Configuration(node=NodeSection(name=name, role="site")))
+    return files_of(directory)
+
+
+def enter(token: str, directory: Path, name: str) -> Followed:
+    """Enrol for a cluster that is yet to be made; give what it has from the other site."""
+    link = enrol(token, directory, name)
+    keys = ask_root(directory, "root.keys", GetVolumeKeys())
+    there = NodeDirectory(directory).load_map()
+    assert there is not None
+    if there.name == name:
+        raise Refused(f"the other site is named {name}, too: give this one another --name")
+    first = keys.keys.get(1) or secrets.token_bytes(VOLUME_KEY_BYTES)  # retired: nothing needs it
+    return Followed(
+        name=there.name,
+        shard_count=there.shard_count,
+        volume_key=first,
+        link=link,
+        cuts=keys.cuts,
+    )
+
+
+def _of_invitation(said: str) -> str:
+    """Say of an invitation what was said of a token, whichever node and release said it."""
+    for word, ours in (
+        ("this token", "this invitation"), ("the token", "the invitation"),
+        ("cfs node token", "cfs site invite, at the site that writes"),
+    ):  # fmt: skip
+        said = said.replace(word, ours)
+    return said
+
+
+async def _join(token: str, directory: Path, name: str) -> None:
+    await join(token, directory, name=name, role="site")
+
+
+def files_of(directory: Path) -> dict[str, bytes]:
+    """Read what makes the identity."""
+    return {name: (directory / name).read_bytes() for name in FILES}
+
+
+class SiteLinks:
+    """Makes links for the root leader of this node."""
+
+    def __init__(self, directory: Path, vault: Callable[[], Vault]) -> None:
+        self._directory = directory / DIRECTORY
+        self._vault = vault
+
+    async def enrol(self, replica: RootReplica, token: str) -> None:
+        """Become a member of the other site, and have the root group keep the way there."""
+        name = replica.cluster().name
+        files = await trio.to_thread.run_sync(enrol, token, self._directory, name)
+        await self._keep(replica, files)
+
+    async def _keep(self, replica: RootReplica, files: dict[str, bytes]) -> None:
+        blob = self._vault().wrap_named(SECRET_LINK, msgspec.msgpack.encode(files))
+        await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=blob))
+
+    def known(self, state: Reader) -> bool:
+        """Tell whether there is a way to another site."""
+        try:
+            return bool(read_secret(state, SECRET_LINK))
+        except NotFound:
+            return False
+
+    async def forget(self, replica: RootReplica) -> None:
+        """Have no way to another site any more."""
+        await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=b""))
+        await trio.to_thread.run_sync(
+            functools.partial(shutil.rmtree, self._directory, ignore_errors=True)
+        )
+
+    @asynccontextmanager
+    async def connect(self, replica: RootReplica) -> AsyncIterator[SiteLink]:
+        """Connect to the other site. Raises NotFound when there is none, Unavailable."""
+        if not self.known(replica.state):
+            raise NotFound("there is no way to another site: cfs site invite begins one")
+        packed = self._vault().open_named(replica.state, SECRET_LINK)
+        kept = msgspec.msgpack.decode(packed, type=dict[str, bytes])
+        await trio.to_thread.run_sync(self._write, kept)
+        try:
+            async with linked(lambda handlers: Process(self._directory, handlers=handlers)) as link:
+                yield link
+        finally:
+            with trio.move_on_after(KEEP_S) as scope, suppress(CfsError, FileNotFoundError):
+                scope.shield = True  # a link lasts for months, and ends as it ends
+                files = await trio.to_thread.run_sync(files_of, self._directory)
+                if files["identity/identity.pem"] != kept["identity/identity.pem"]:
+                    await self._keep(replica, files)
+
+    def _write(self, files: dict[str, bytes]) -> None:
+        """Put the identity in place unless it, or a later one, is there."""
+        with suppress(CfsError):
+            there = Identity.load(self._directory / "identity")
+            here_s = subject_of(files["identity/identity.pem"]).renew_at_s
+            if there.subject.renew_at_s >= here_s:
+                return
+        for name, data in files.items():
+            path = self._directory / name
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if name == "map" and path.exists():
+                continue  # the newest seen from here
+            if not path.exists() or path.read_bytes() != data:
+                write_whole(path, data, mode=0o600)
+
+
+@asynccontextmanager
+async def linked(make: Callable[[Mapping[str, Handler]], Process]) -> AsyncIterator[SiteLink]:
+    """Run a process of the other cluster, and give the link that it is."""
+    clients: list[Files] = []
+
+    async def recall(context: object, request: object, payload: object) -> object:
+        return await clients[0].on_recall(context, request, payload)  # type: ignore[arg-type]
+
+    process = make({"client.recall": recall})
+    async with open_tasks() as nursery:
+        await nursery.start(process.pool.run)
+        await nursery.start(process.view.run)
+        nursery.start_soon(process.renew)
+        yield SiteLink(process, clients)
+        nursery.cancel_scope.cancel()
+
+
+class Incoming:
+    """See `cfs.fs.root.sites.link.Incoming`."""
+
+    def __init__(
+        self, pool: Pool, node: int, request: ExportState, reply: ExportStateReply
+    ) -> None:
+        self._pool = pool
+        self._node = node
+        self._request = msgspec.structs.replace(request, token=reply.token)
+        self._ended = False
+        self.whole = reply.whole
+
+    async def next(self) -> bytes | None:
+        """Give the next piece."""
+        if self._ended:
+            return None
+        request = self._request
+        answer, piece = await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
+        self._request = msgspec.structs.replace(request, sequence=request.sequence + 1)
+        self._ended = answer.end
+        return bytes(piece) if piece or not request.sequence else None
+
+    async def keep_open(self) -> None:
+        """Tell the other site that the stream is still wanted."""
+        request = msgspec.structs.replace(self._request, sequence=KEEP_OPEN)
+        await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
+
+
+class SiteLink:
+    """See `cfs.fs.root.sites.link.Link`."""
+
+    def __init__(self, process: Process, clients: list[Files]) -> None:
+        self._process = process
+        self._clients = clients
+        self._nodes = Nodes(lambda: process.view.map)
+        self.fragments = Fragments(
+            client=FragmentClient(process.pool),
+            nodes=self._nodes,
+            refresh=process.view.refresh,
+            counters=ReadCounters(),
+        )
+
+    @property
+    def map(self) -> ClusterMap:
+        """Its cluster map."""
+        return self._process.view.map
+
+    async def ask(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
+        """Ask its root leader."""
+        return await self._process.leader.ask(
+            method, request, timeout_s=timeout_s, attempt_s=timeout_s
+        )
+
+    async def client(self, nursery: trio.Nursery) -> Files:
+        """Give a client of it that reads."""
+        return await connect(self._process, nursery, self._clients.append, beside=True)
+
+    async def export(self, group: int, mark: int, since: int) -> Incoming:
+        """Begin to read what a group held at a mark."""
+        request = ExportState(group=group, mark=mark, since=since)
+        node, reply = await self._process.leader.begin(
+            group, "site.export", request, timeout_s=BEGIN_S, attempt_s=PIECE_S
+        )
+        return Incoming(self._process.pool, node, request, reply)

@@ -1,0 +1,109 @@
+"""Wires a storage node: its disks and their service."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import structlog
+import trio
+
+from cfs.fs.gateway import supervisor
+from cfs.fs.membership.heartbeat import HeartbeatSender
+from cfs.fs.metrics import nodes
+from cfs.fs.metrics.page import Page
+from cfs.fs.node.ports import Ports
+from cfs.fs.node.process import Process
+from cfs.fs.node.version import VERSION
+from cfs.fs.store.ledger import FILE_NAME, Ledger
+from cfs.fs.store.peers import Peers
+from cfs.fs.store.replacing import Replacements
+from cfs.fs.store.reporter import Reporter
+from cfs.fs.store.scrubber import Scrubber
+from cfs.fs.store.service import StorageService
+from cfs.fs.store.transfer import Transfers
+
+_LOG = structlog.get_logger()
+
+
+class StorageNode:
+    """A storage node of a cluster."""
+
+    def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
+        self.process = process = Process(directory, ports=ports)
+        section = process.configuration.storage
+        self.service = StorageService(
+            node_id=process.member.node_id,
+            cluster_id=process.member.cluster_id,
+            disks=process.ports.disks(),
+            threads=process.threads,
+            clock=process.clock,
+            entropy=process.entropy,
+            cluster_map=lambda: process.view.map,
+            reserve_bytes=section.reserve_bytes or None,
+            ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
+        )
+
+        self.scrubber = Scrubber(
+            committers=self.service.committers,
+            peers=Peers(
+                node_id=process.member.node_id,
+                calls=process.pool,
+                cluster_map=lambda: process.view.map,
+                handlers=self.service.handlers,
+            ),
+            reporter=Reporter(process.leader),
+            threads=process.threads,
+            clock=process.clock,
+            period_days=section.scrub_days,
+            bytes_per_s_max=section.scrub_bytes_per_s,
+        )
+        self.service.suspect = self.scrubber.suspect
+        self.service.may_replace = Replacements(
+            leader=process.leader,
+            cluster_map=lambda: process.view.map,
+            threads=process.threads,
+        ).check
+        self.transfers = Transfers(
+            node_id=process.member.node_id,
+            committers=self.service.committers,
+            put=self.service.handlers["store.put"],
+            calls=process.pool,
+            threads=process.threads,
+            cluster_map=lambda: process.view.map,
+            hold_epoch=process.view.hold,
+        )
+
+        self._heartbeat = HeartbeatSender(
+            node_id=process.member.node_id,
+            view=process.view,
+            leader=process.leader,
+            started_ms=process.started_ms,
+            version=VERSION,
+            clock=process.clock,
+            store_stat=lambda: self.scrubber.shown(self.service.stat()),
+            counters=process.counters.snapshot,
+            memory=process.ports.memory_bytes,
+        )
+
+    async def run(self, nursery: trio.Nursery) -> None:
+        """Serve until cancelled."""
+        process = self.process
+        await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
+        server = await process.listen(
+            {**self.service.handlers, **self.scrubber.handlers, **self.transfers.handlers}
+        )
+        await nursery.start(process.pool.run)
+        await nursery.start(process.view.run)
+        await nursery.start(self.service.run)
+        await nursery.start(self._heartbeat.run)
+        nursery.start_soon(process.renew)
+        nursery.start_soon(self.scrubber.run)
+        _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
+        supervisor.notify_ready()
+        await server.run()
+
+    def _show(self, page: Page) -> None:
+        beat = self._heartbeat.last
+        if beat is not None and beat.store is not None:
+            writes = {c.disk.name: c.writes for c in self.service.committers()}
+            nodes.storage(page, beat.store, writes)

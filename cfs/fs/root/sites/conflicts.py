@@ -1,0 +1,146 @@
+"""Lists the changes that failbacks have set aside: `cfs site conflicts`.
+
+The list is read from the file system (`set_aside`). Earlier releases kept a list of at most
+`KEPT_MAX` pairs of paths in the root group of both sites instead. That list is still read, for the
+conflicts that they left, and still written, for another site that runs such a release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple
+
+import msgspec
+
+from cfs.core.api import admin
+from cfs.core.errors import NotFound
+from cfs.core.root import commands
+from cfs.core.root.machine import read_secret
+from cfs.core.root.sites import SECRET_CONFLICTS
+from cfs.fs.client.files import Files
+from cfs.fs.root.commands.admin import Table
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.sites.differences import spelled
+from cfs.fs.root.sites.merge_plan import AREA
+from cfs.fs.root.sites.set_aside import Entry, SetAside
+from cfs.net.tasks import run_all
+
+KEPT_MAX = 1000
+KEPT_BYTES_MAX = 256 << 10
+"""The bounds of a list that travels in one entry of the root group's log."""
+AT_ONCE = 32
+
+Client = Callable[[], AbstractAsyncContextManager[Files]]
+"""Opens a client of this site."""
+
+
+class Conflict(NamedTuple):
+    """A path, and the file that holds or describes its other version."""
+
+    path: bytes
+    beside: bytes
+
+
+class Conflicts:
+    """The list, for the root leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, resolve: Callable[[str], Awaitable[int]], client: Client
+    ) -> None:
+        """`resolve` gives the inode at a path. Raises NotFound."""
+        self._replica = replica
+        self._resolve = resolve
+        self._client = client
+        self.table: Table = {admin.SiteConflicts: self._list}
+
+    def known(self) -> list[Conflict]:
+        """Return the list of the root group."""
+        try:
+            blob = read_secret(self._replica.state, SECRET_CONFLICTS)
+        except NotFound:
+            return []
+        return msgspec.msgpack.decode(blob, type=list[Conflict])
+
+    async def keep(self, more: Sequence[Conflict]) -> None:
+        """Add to the list of the root group; durable on return."""
+        known = self.known()
+        present = set(known)
+        new = [one for one in dict.fromkeys(more) if one not in present]
+        if new:
+            blob = msgspec.msgpack.encode(bounded(await self._open(known) + new))
+            await self._replica.propose(commands.PutSecret(name=SECRET_CONFLICTS, blob=blob))
+
+    async def of_failback(self, mark: str) -> list[Conflict]:
+        """Return the open entries of one failback."""
+        async with self._client() as files:
+            return [Conflict(one.path, one.beside) for one in await SetAside(files, mark).entries()]
+
+    async def _list(self, request: admin.SiteConflicts, _by: str) -> admin.Conflicts:
+        """Answer with one page. A cursor is the name of a failback, a slash and a page number."""
+        entries: list[Entry] = []
+        if not request.cursor:
+            earlier = [one for one in self.known() if not one.beside.startswith(AREA + b"/")]
+            entries += [
+                Entry(path=path, beside=beside, change="modified", reason="both sites changed it")
+                for path, beside in await self._open(earlier)
+            ]
+        cursor = ""
+        if await self._exists(AREA):
+            async with self._client() as files:
+                page, cursor = await _page(files, request.cursor)
+            entries += page
+        return admin.Conflicts(
+            conflicts=tuple((spelled(one.path), spelled(one.beside)) for one in entries),
+            details=tuple(
+                admin.ConflictDetail(
+                    change=one.change, reason=one.reason,
+                    application="" if one.application is None else spelled(one.application),
+                )
+                for one in entries
+            ),
+            cursor=cursor,
+        )  # fmt: skip
+
+    async def _open(self, known: Sequence[Conflict]) -> list[Conflict]:
+        """Leave out the conflicts whose `beside` file has been moved or removed."""
+        gone: set[Conflict] = set()
+
+        async def look(one: Conflict) -> None:
+            if not await self._exists(one.beside):
+                gone.add(one)
+
+        await run_all(look, known, at_once=AT_ONCE)
+        return [one for one in known if one not in gone]
+
+    async def _exists(self, path: bytes) -> bool:
+        try:
+            await self._resolve(path.decode(errors="surrogateescape"))
+        except NotFound:
+            return False
+        return True
+
+
+def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
+    """Return the first conflicts, as many as one entry of the log may carry."""
+    kept, size = [], 0
+    for one in conflicts[:KEPT_MAX]:
+        size += len(one.path) + len(one.beside)
+        if size > KEPT_BYTES_MAX:
+            break
+        kept.append(one)
+    return kept
+
+
+async def _page(files: Files, cursor: str) -> tuple[list[Entry], str]:
+    """Return the page at a cursor and the next cursor, which is empty at the end."""
+    mark, _, digits = cursor.rpartition("/")
+    number = int(digits) if digits.isdecimal() else 0
+    areas = await SetAside.all(files)
+    start = next((at for at, area in enumerate(areas) if area.mark == mark), 0)
+    for area in areas[start:]:
+        number = number if area.mark == mark else 0
+        page = await area.page(number)
+        if page is not None:
+            return page, f"{area.mark}/{number + 1}"
+    return [], ""

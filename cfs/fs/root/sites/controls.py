@@ -1,0 +1,57 @@
+"""Carries out `cfs site pause`, `resume` and `throttle` on the root leader of either site."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from cfs.core import levels
+from cfs.core.api import admin
+from cfs.core.errors import Malformed, Refused
+from cfs.core.root import commands
+from cfs.core.root.sites import read_site
+from cfs.fs.root.commands.admin import Table
+from cfs.fs.root.jobs.progress import amount
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.sites.follower import Follower
+
+RATE_MIN = 16 << 10
+"""Bytes a second. A lower limit is most likely a number without its unit."""
+
+
+class Controls:
+    """The operator's controls over replication; `cfs.core.root.replication` stores them."""
+
+    def __init__(
+        self, *, replica: RootReplica, follower: Follower,
+        announce: Callable[[str], Awaitable[object]],
+        status: Callable[[], Awaitable[admin.SiteStanding]],
+    ) -> None:  # fmt: skip
+        self._replica = replica
+        self._follower = follower
+        self._announce = announce
+        self._status = status
+        self.table: Table = {admin.SiteReplication: self._set}
+
+    async def _set(self, request: admin.SiteReplication, by: str) -> admin.SiteStanding:
+        replica = self._replica
+        levels.require(levels.SITE_CONTROLS, replica.require().level, "controlling replication")
+        site = read_site(replica.state)
+        if request.rate and request.rate < RATE_MIN:
+            raise Malformed(
+                f"the lowest limit is {amount(RATE_MIN)}/s; cfs site pause stops it all"
+            )
+        if request.paused is not None and site is None:
+            raise Refused(f"{replica.cluster().name} has no other site, so nothing is replicated")
+        if request.rate is not None:  # also before the first copy, which needs it most
+            await replica.propose(commands.SetReplication(rate=request.rate))
+            limit = f"{amount(request.rate)}/s" if request.rate else "none"
+            await self._announce(f"{by} set the rate limit of replication to {limit}")
+        if request.paused is not None and site is not None:
+            term = site.term if request.paused else 0
+            await replica.propose(commands.SetReplication(paused_term=term))
+            await self._announce(f"{by} {'paused' if request.paused else 'resumed'} replication")
+            if request.paused:
+                await self._follower.settle()
+            else:
+                self._follower.wake()
+        return await self._status()

@@ -1,0 +1,184 @@
+"""Creates exact copies of directory entries for failback: bytes, holes, owners, ACLs and times."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import os
+import stat
+from collections.abc import Awaitable, Callable
+
+from cfs.core.api.meta import Attr
+from cfs.core.api.protection import Protection
+from cfs.core.errors import FsError
+from cfs.fs.client.annexes import NOTES, rebound
+from cfs.fs.client.files import Files
+from cfs.fs.client.whole_entries import WholeEntries
+from cfs.fs.root.sites.differences import (
+    ANNEX_PART,
+    Pace,
+    Permissions,
+    Tree,
+    data_ranges,
+    is_directory,
+    name_of,
+    opened,
+    parent_of,
+    real_name,
+)
+
+TEMPORARY = b".cfs-merge-"
+"""The prefix of every name that exists only while a failback works on it."""
+
+Reuse = Callable[[bytes, Attr], Awaitable[int]]
+"""Given a path and its file, returns a live inode to link instead of making a copy, or 0."""
+
+
+def temporary_name(name: bytes) -> bytes:
+    """Return the working name for an entry. It is the same in every attempt, and never too long."""
+    return TEMPORARY + hashlib.blake2b(name, digest_size=8).hexdigest().encode()
+
+
+async def create_like(files: Files, wanted: Attr, parent: int, name: bytes) -> int:
+    """Create an empty inode of the same type and owner, closed to others until `finish`."""
+    if name == ANNEX_PART:
+        return (await files.annexes.make(parent)).ino
+    mode = stat.S_IFMT(wanted.mode) | (0o777 if wanted.target else 0o700)
+    made, _ = await files.create(
+        parent, name, mode, uid=wanted.uid, gid=wanted.gid, rdev=wanted.rdev, target=wanted.target
+    )
+    return made.ino
+
+
+async def transfer(source: Files, wanted: Attr, target: Files, ino: int, pace: Pace) -> None:
+    """Copy the data of a regular file from another cluster, leaving its holes."""
+    async with opened(source, wanted.ino) as reader, opened(target, ino, os.O_WRONLY) as writer:
+        async for offset, length in data_ranges(source, reader, wanted.size):
+            await pace(length)
+            await target.write(writer, offset, await source.read(reader, offset, length))
+        await target.flush(writer)  # reports a quota that was exceeded
+    if (await target.getattr(ino)).size != wanted.size:
+        await target.setattr(ino, size=wanted.size)
+
+
+async def finish(source: Tree, wanted: Attr, target: Files, ino: int) -> None:
+    """Give a copy the permissions and times of its original."""
+    await set_permissions(target, ino, await permissions_for(source, wanted, target, ino))
+    await target.setattr(ino, atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
+
+
+async def permissions_for(source: Tree, wanted: Attr, target: Files, ino: int) -> Permissions:
+    """Return the permissions of `wanted` for an inode with the same bytes, keeping its S3 ETag."""
+    found = await source.permissions(wanted)
+    if NOTES in found.xattrs:
+        await target.client.commit(ino)
+        found.xattrs[NOTES] = rebound(found.xattrs[NOTES], wanted, await target.getattr(ino))
+    return found
+
+
+async def set_permissions(files: Files, ino: int, wanted: Permissions) -> None:
+    """Make the permissions of an inode exactly `wanted`, dropping any ACL that it inherited."""
+    attr = await files.getattr(ino)
+    if (attr.uid, attr.gid) != (wanted.uid, wanted.gid):  # first: it clears set-id bits
+        attr = await files.setattr(ino, uid=wanted.uid, gid=wanted.gid)
+    present = (await Tree(files).permissions(attr)).xattrs
+    for name in sorted(present.keys() - wanted.xattrs.keys()):
+        await files.removexattr(ino, name)
+    for name, value in wanted.xattrs.items():
+        if present.get(name) != value:
+            await files.setxattr(ino, name, value)
+    if not attr.target and stat.S_IMODE((await files.getattr(ino)).mode) != wanted.mode:
+        await files.setattr(ino, mode=wanted.mode)
+
+
+async def protect(files: Files, ino: int, wanted: Protection) -> None:
+    """Add the chattr attributes, retention and legal hold of `wanted` to an inode.
+
+    Copies get none by themselves: a protected copy could be neither moved nor discarded.
+    """
+    retention, now = files.retention, await files.retention.get(ino)
+    if wanted.anchored:
+        await retention.anchor(ino, ino)
+    if wanted.retention not in (None, now.retention) or wanted.legal_hold > now.legal_hold:
+        await retention.set(ino, retention=wanted.retention, legal_hold=wanted.legal_hold or None)
+    if wanted.flagged:
+        await retention.set_flags(
+            ino, immutable=wanted.immutable or None, append_only=wanted.append_only or None
+        )
+
+
+class Cloner:
+    """Copies entries within one cluster. Data is shared, and hard links among the copies stay."""
+
+    def __init__(self, source: Tree, reuse: Reuse | None = None) -> None:
+        self._source = source
+        self._files = source.files
+        self._reuse = reuse
+        self._copies: dict[int, int] = {}
+
+    async def clone(self, path: bytes, top: Attr, parent: int, name: bytes) -> None:
+        """Copy the entry at `path` of the source, and everything below it, to a new name."""
+        made: dict[bytes, tuple[Attr, int]] = {}
+        async for below, attr in self._source.walk(top, path):
+            place = (parent, name) if below == path else (made[parent_of(below)][1], name_of(below))
+            if is_directory(attr):
+                made[below] = attr, await create_like(self._files, attr, *place)
+            else:
+                await self._file(below, attr, *place)
+        for attr, ino in reversed(made.values()):
+            await finish(self._source, attr, self._files, ino)
+
+    async def _file(self, path: bytes, attr: Attr, parent: int, name: bytes) -> None:
+        files = self._files
+        known = self._copies.get(attr.ino) or (self._reuse and await self._reuse(path, attr))
+        if known:
+            try:
+                await files.link(known, parent, name)
+            except FsError as error:
+                if error.errno != errno.EXDEV:  # no link crosses the boundary of a quota
+                    raise
+            else:
+                return
+        ino = await create_like(files, attr, parent, name)
+        if stat.S_ISREG(attr.mode) and attr.size:
+            await WholeEntries(files, None).contents(attr, await files.getattr(ino))
+        await finish(self._source, attr, files, ino)
+        if attr.nlink > 1:
+            self._copies[attr.ino] = ino
+
+
+async def remove(files: Files, parent: int, name: bytes) -> None:
+    """Remove an entry and everything below it, if it exists."""
+    entries, name = WholeEntries(files, None), real_name(name)
+    await entries.remove(parent, name, await entries.find(parent, name))
+
+
+async def directory(files: Files, parent: int, name: bytes, mode: int = 0o700) -> int:
+    """Return a directory of root's, creating it without an inherited ACL if it is missing."""
+    found = await WholeEntries(files, None).find(parent, name)
+    if found is not None:
+        return found.ino
+    partial = temporary_name(name)
+    await remove(files, parent, partial)
+    made = await files.mkdir(parent, partial, 0o700)
+    await set_permissions(files, made.ino, Permissions(mode, 0, 0, {}))
+    await files.rename(parent, partial, parent, name)
+    return made.ino
+
+
+async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> None:
+    """Create or replace a small file that only root can read. A crash leaves it whole or absent."""
+    partial = temporary_name(name)
+    handle, _ = await files.create_file(parent, partial, 0o600, os.O_WRONLY | os.O_TRUNC)
+    try:
+        await files.write(handle, 0, data)
+        await files.flush(handle)
+    finally:
+        await files.release(handle)
+    await files.rename(parent, partial, parent, name)
+
+
+async def read_record(files: Files, attr: Attr) -> bytes:
+    """Read a file of `write_record`."""
+    async with opened(files, attr.ino) as handle:
+        return bytes(await files.read(handle, 0, attr.size))

@@ -1,0 +1,326 @@
+"""Decides which changes of the old primary may enter the live tree at failback.
+
+Programs keep state in groups of files, and nothing in a file system says where a group ends. So
+the tree is divided into *units* that are as large as an application could be, and the changes of
+the old primary in a unit are merged all together, if the promoted site changed nothing in that
+unit, or else all set aside. A merged unit is exactly what the old primary had; every other unit is
+exactly what the promoted site has.
+
+* Each entry of the root directory is a unit, together with entries of the same stem
+  (`applications.stem_of`). If the root directory is a known application directory, there is only
+  one unit.
+* A subdirectory is a unit of its own only with evidence that it is independent: it lies directly
+  in /home or in a directory that the operator named, or it belongs to a regular user while all its
+  ancestors belong to root, are no known application directories and had no file changed.
+* Units are joined by renames and hard links between them, and by a symbolic link from one to a
+  directory of the link's owner in another.
+* If both sites changed the same file in the root directory, a program may keep its state there.
+  The files of the same owner in that directory are then neither replaced nor removed.
+
+This module only reads. `install` checks again that a unit is unchanged when it is merged.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import stat
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+
+from cfs.core.api.meta import Attr
+from cfs.core.errors import Refused
+from cfs.fs.client.numbers import identity
+from cfs.fs.root.sites.applications import application_of, database_files, may_be_replayed, stem_of
+from cfs.fs.root.sites.differences import (
+    ANNEX_PART,
+    Change,
+    Pace,
+    Tree,
+    differs,
+    equal,
+    is_directory,
+    lineage,
+    name_of,
+    parent_of,
+    spelled,
+)
+
+AREA = b"/.cfs-failback"
+"""The directory that holds set-aside changes; see `set_aside`."""
+HOMES = frozenset({b"/home", b"/homes", b"/users", b"/Users"})
+FIRST_USER = 1000
+"""Lower uids are service accounts, and one application may use several of them."""
+NO_MERGE = "--no-merge was given"
+
+
+@dataclass(frozen=True)
+class Options:
+    """The operator's choices for one failback."""
+
+    merge: bool = True
+    independent: frozenset[bytes] = frozenset()
+    """Directories whose subdirectories have nothing to do with each other."""
+
+
+@dataclass
+class Unit:
+    """Changes of the old primary that are merged or set aside together."""
+
+    keys: set[bytes]
+    tops: list[bytes]
+    """The paths at which the unit begins, including names that a program might create next."""
+    changes: list[Change]
+    """Parents come first."""
+    reason: str = ""
+    """Why the changes are set aside; empty if they can be merged."""
+
+
+@dataclass
+class _Directory:
+    """A directory in which or below which a site changed something."""
+
+    owners: set[int]
+    application: str
+    at_both_sites: bool
+    sticky: bool
+    files_changed: bool = False
+
+
+@dataclass
+class Plan:
+    """The result of comparing both sites with their last common snapshot."""
+
+    options: Options
+    units: list[Unit] = field(default_factory=list)
+    entry_count: int = 0
+    """The size of the old primary's tree."""
+    old_primary: list[Change] = field(default_factory=list)
+    promoted: list[Change] = field(default_factory=list)
+    directories: dict[bytes, _Directory] = field(default_factory=dict)
+
+    def key_of(self, path: bytes) -> bytes:
+        """Name the unit of a path, before units are joined."""
+        root = self.directories.get(b"")
+        if not path:
+            return b""
+        parent, *below = lineage(path)
+        enclosed = root is not None and bool(root.application)
+        key = b"" if enclosed else b"/" + stem_of(name_of(parent))
+        shared = not enclosed
+        for child in below:
+            above, inner = self.directories.get(parent), self.directories.get(child)
+            if above is None or inner is None or not above.at_both_sites:
+                break
+            if name_of(child) == ANNEX_PART:
+                break
+            enclosed = enclosed or bool(above.application)
+            quiet = above.sticky or not above.files_changed
+            shared = shared and not enclosed and above.owners == {0} and quiet
+            if (
+                parent in self.options.independent
+                or (parent in HOMES and not enclosed)
+                or (shared and min(inner.owners) >= FIRST_USER)
+            ):
+                key = child
+            parent = child
+        return key
+
+    def application_at(self, path: bytes) -> bytes | None:
+        """Return the outermost known application directory that is or contains a path."""
+        for prefix in (b"", *lineage(path)):
+            known = self.directories.get(prefix)
+            if known is not None and known.application:
+                return prefix
+        return None
+
+
+async def make_plan(
+    *, common: Tree, old_primary: Tree, promoted: Tree, options: Options, pace: Pace
+) -> Plan:
+    """Compare the three trees. Memory grows with the changes and the largest directory.
+
+    Raises Refused if `options.independent` names something that is not a directory.
+    """
+    for path in sorted(options.independent):
+        if not is_directory(await promoted.find(path)):
+            raise Refused(
+                f"--independent {spelled(path)}: the promoted site has no such directory; give "
+                "its path from the root of the file system"
+            )
+    survey = _Survey(common, old_primary, promoted, Plan(options))
+    await survey.run()
+    plan = survey.plan
+    theirs = {change.path: change for change in plan.promoted}
+    wanted: list[Change] = []
+    for change in plan.old_primary:
+        other = theirs.get(change.path)
+        if other is None or not await equal(old_primary, change.new, promoted, other.new, pace):
+            wanted.append(change)
+        elif is_directory(change.new):  # both sites made it, which says nothing about its contents
+            del theirs[change.path]
+    plan.units = _divide(plan, wanted, theirs, survey)
+    return plan
+
+
+class _Survey:
+    """One walk through the three trees."""
+
+    def __init__(self, common: Tree, old_primary: Tree, promoted: Tree, plan: Plan) -> None:
+        self._trees = common, old_primary, promoted
+        self.plan = plan
+        self.root_names: set[bytes] = set()
+        self.links: set[tuple[bytes, bytes, int]] = set()
+        """Path, target and owner of the symbolic links that may lead out of their unit."""
+
+    async def run(self) -> None:
+        tops = [await tree.find(b"") for tree in self._trees]
+        waiting: list[tuple[bytes, list[Attr | None]]] = [(b"", tops)]
+        way: list[tuple[bytes, _Directory]] = []
+        while waiting:
+            path, versions = waiting.pop()
+            del way[path.count(b"/") :]
+            if any(map(is_directory, versions)):
+                listings = [
+                    await tree.entries(attr, path)
+                    for tree, attr in zip(self._trees, versions, strict=True)
+                ]
+                names = set[bytes]().union(*listings)
+                if not path:
+                    self.root_names = names
+                way.append((path, _describe(versions, names)))
+                waiting += [
+                    (path + b"/" + name, [listing.get(name) for listing in listings])
+                    for name in sorted(names, reverse=True)
+                ]
+            if await self._compare(path, versions):
+                self.plan.directories.update(way)
+                if any(attr is not None and not is_directory(attr) for attr in versions):
+                    self.plan.directories[parent_of(path)].files_changed = True
+
+    async def _compare(self, path: bytes, versions: list[Attr | None]) -> bool:
+        """Record how each site changed a path, and tell whether either did."""
+        (common, old_primary, promoted), (base, there, here) = self._trees, versions
+        plan, changed = self.plan, False
+        plan.entry_count += there is not None
+        self.links.update(
+            (path, attr.target, attr.uid)
+            for attr in versions
+            if attr is not None and attr.target.startswith((b"/", b".."))
+        )
+        resolved = there is None and (path + b"/").startswith(AREA + b"/")  # of an earlier failback
+        if not resolved and await differs(common, base, old_primary, there):
+            plan.old_primary.append(Change(path, base, there))
+            changed = True
+        if await differs(common, base, promoted, here):
+            plan.promoted.append(Change(path, base, here))
+            changed = True
+        return changed
+
+
+def _describe(versions: list[Attr | None], names: Collection[bytes]) -> _Directory:
+    found = [attr for attr in versions if attr is not None]
+    return _Directory(
+        owners={attr.uid for attr in found},
+        application=application_of(names),
+        at_both_sites=all(map(is_directory, [*found, *versions[1:]])),
+        sticky=all(attr.mode & stat.S_ISVTX for attr in found),
+    )
+
+
+class _Joined:
+    """Disjoint sets of unit keys."""
+
+    def __init__(self) -> None:
+        self._leader: dict[bytes, bytes] = {}
+
+    def find(self, key: bytes) -> bytes:
+        while (above := self._leader.setdefault(key, key)) != key:
+            self._leader[key] = self._leader[above]
+            key = above
+        return key
+
+    def join(self, one: bytes, other: bytes) -> None:
+        self._leader[self.find(one)] = self.find(other)
+
+    def members(self) -> dict[bytes, set[bytes]]:
+        found: dict[bytes, set[bytes]] = defaultdict(set)
+        for key in list(self._leader):
+            found[self.find(key)].add(key)
+        return found
+
+
+def _divide(
+    plan: Plan, wanted: list[Change], theirs: dict[bytes, Change], survey: _Survey
+) -> list[Unit]:
+    """Sort the changes of the old primary into units, and decide each unit."""
+    joined = _join(plan, survey.links)
+    changes: dict[bytes, list[Change]] = defaultdict(list)
+    for change in wanted:
+        changes[joined.find(plan.key_of(change.path))].append(change)
+    obstacles: dict[bytes, bytes] = {}
+    for path in theirs:
+        obstacles.setdefault(joined.find(plan.key_of(path)), path)
+    contested = {
+        owner: change.path
+        for change in wanted
+        if change.path in theirs
+        for owner in _owners_in_root(change)
+    }
+    stems: dict[bytes, set[bytes]] = defaultdict(set)
+    for name in survey.root_names:
+        stems[b"/" + stem_of(name)].update(database_files(b"/" + name))
+    members, units = joined.members(), []
+    for leader, found in changes.items():
+        tops = sorted({top for key in members[leader] for top in stems.get(key, {key})})
+        unit = Unit(members[leader], tops, found)
+        if not plan.options.merge:
+            unit.reason = NO_MERGE
+        elif leader in obstacles:
+            unit.reason = f"the promoted site changed {spelled(obstacles[leader])}"
+        else:
+            unit.reason = _doubt_in_root(found, contested)
+        units.append(unit)
+    return units
+
+
+def _join(plan: Plan, links: Iterable[tuple[bytes, bytes, int]]) -> _Joined:
+    """Join the units that share an inode, or that a symbolic link connects."""
+    joined = _Joined()
+    first: dict[tuple[int, int], bytes] = {}
+    for change in (*plan.old_primary, *plan.promoted):
+        key = plan.key_of(change.path)
+        for attr in (change.old, change.new):
+            if attr is not None:
+                joined.join(first.setdefault(identity(attr.ino), key), key)
+    for path, target, owner in sorted(links):
+        for reached in _destinations(path, target):
+            directory = plan.directories.get(reached)
+            if directory is not None and owner in directory.owners:
+                joined.join(plan.key_of(path), plan.key_of(reached))
+                break
+    return joined
+
+
+def _destinations(path: bytes, target: bytes) -> list[bytes]:
+    """List the paths that a link may mean. An absolute one begins with an unknown mount point."""
+    whole = posixpath.normpath(posixpath.join(parent_of(path) + b"/", target))
+    if not target.startswith(b"/"):
+        return [whole]
+    return [whole[len(prefix) :] for prefix in (b"", *lineage(whole)) if prefix != whole]
+
+
+def _owners_in_root(change: Change) -> list[int]:
+    """Return the owners of a changed file if it lies directly in the root directory."""
+    if parent_of(change.path):
+        return []
+    return [a.uid for a in (change.old, change.new) if a is not None and not is_directory(a)]
+
+
+def _doubt_in_root(changes: list[Change], contested: dict[int, bytes]) -> str:
+    for change in changes:
+        if change.old is not None or may_be_replayed(name_of(change.path)):
+            for owner in _owners_in_root(change):
+                if owner in contested:
+                    return f"both sites changed {spelled(contested[owner])} in the same directory"
+    return ""

@@ -1,0 +1,298 @@
+"""Brings the changes of the old primary to the promoted site, without altering what that committed.
+
+1. The promoted site's tree is kept as a snapshot.
+2. Both trees are compared with the last common snapshot, and divided into units (`merge_plan`).
+3. The old primary's tree is copied to the promoted site and kept as a snapshot (`set_aside`). Only
+   files that it changed cross the link.
+4. Each unit that the promoted site left alone is installed in the live tree (`install`).
+5. All other changes are listed in an index, and stay where step 3 put them.
+
+The merge can be interrupted anywhere and run again with the same `mark`. The snapshots make the
+plan the same each time, and every step recognises its finished work.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from cfs.core.api.meta import Attr
+from cfs.core.errors import FsError, Refused
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import identity, of_present, seen_in
+from cfs.fs.client.whole_entries import WholeEntries
+from cfs.fs.root.sites import copying
+from cfs.fs.root.sites.applications import database_files
+from cfs.fs.root.sites.differences import (
+    ANNEX_PART,
+    Change,
+    Pace,
+    Tree,
+    differs,
+    is_directory,
+    is_within,
+    lineage,
+    name_of,
+    parent_of,
+    same_data,
+    spelled,
+)
+from cfs.fs.root.sites.install import REFUSALS, Installer, Watched
+from cfs.fs.root.sites.merge_plan import Options, Plan, Unit, make_plan
+from cfs.fs.root.sites.set_aside import (
+    SETTING,
+    Entry,
+    KeptTree,
+    SetAside,
+    SnapshotNames,
+    link_to_common,
+)
+from cfs.net.tasks import run_all
+
+COPIED_ENTRIES_MAX = 5000
+"""A tree up to this size is copied whole. A copy of a larger one would cost an inode and quota for
+every unchanged file, so its unchanged parts are links into the last common snapshot."""
+AT_ONCE = 8
+
+
+class Keeper(NamedTuple):
+    """Access to the promoted site's snapshots."""
+
+    names: SnapshotNames
+    find: Callable[[str], int]
+    """Returns the slot of a snapshot, or 0 if there is none of that name."""
+    take: Callable[[str, int], Awaitable[int]]
+    """Takes a snapshot that shows a directory as the root directory, and returns its slot."""
+
+
+class Merging:
+    """One merge."""
+
+    def __init__(
+        self, *, there: Files, here: Files, slot: int, mark: str, note: Callable[[str], None],
+        pace: Pace, took: Callable[[int], None],
+    ) -> None:  # fmt: skip
+        """`there` is the old primary, `here` the promoted site, `slot` their common snapshot.
+
+        `note` is told what the merge is doing, and `took` how many entries it has copied.
+        """
+        self._there, self._here = there, here
+        self._old_primary, self._live = Tree(there), Tree(here)
+        self._common = Tree.of_snapshot(here, slot)
+        self._entries = WholeEntries(here, None)
+        self._slot = slot
+        self._aside = SetAside(here, mark)
+        self._note = note
+        self._pace = pace
+        self._took = took
+        self._linked: dict[tuple[int, int], int] = {}
+        """The copies of files with several names, by their inode at the old primary."""
+
+    async def plan(self, options: Options, promoted: Tree | None = None) -> Plan:
+        """Decide what to merge, without changing anything. By default the live tree is compared."""
+        self._note("comparing the trees of both sites")
+        return await make_plan(
+            common=self._common, old_primary=self._old_primary, promoted=promoted or self._live,
+            options=options, pace=self._pace,
+        )  # fmt: skip
+
+    async def run(self, options: Options, keeper: Keeper, settings: Sequence[Entry] = ()) -> None:
+        """Merge, and list the rest together with `settings`. Everything is durable on return."""
+        aside, names = self._aside, keeper.names
+        if not await aside.is_listed():
+            slot = keeper.find(names.promoted) or await keeper.take(names.promoted, self._live.root)
+            promoted = Tree.of_snapshot(self._here, slot)
+            plan = await self.plan(options, promoted)
+            kept = await self._keep(plan, keeper)
+            entries = await self._install(plan, promoted, kept)
+            await aside.write_index([*entries, *settings])
+        await aside.tidy(names.common)
+        await self._here.sync()
+
+    # --- keeping the old primary's tree
+
+    async def _keep(self, plan: Plan, keeper: Keeper) -> KeptTree:
+        names, top = keeper.names, await self._aside.directory(b"tree")
+        slot = keeper.find(names.old_primary)
+        if not slot:
+            self._note("copying the changes of the old primary")
+            await self._copy_tree(plan, top, names.common)
+            await self._here.sync()
+            slot = await keeper.take(names.old_primary, top)
+        return KeptTree(self._here, seen_in(slot, top), self._common, names.common)
+
+    async def _copy_tree(self, plan: Plan, top: int, common_name: str) -> None:
+        changed = {path for change in plan.old_primary for path in lineage(change.path)}
+        companions = {path for change in plan.old_primary for path in database_files(change.path)}
+        whole = _copied_whole(plan)
+
+        async def copy(parent: int, directory: bytes, item: tuple[bytes, Attr]) -> None:
+            name, attr = item
+            path = directory + b"/" + name
+            try:
+                needed = path in changed or path in companions or name == ANNEX_PART
+                if needed or is_within(path, whole):
+                    await self._copy(attr, parent, name)
+                    return
+            except FsError as error:
+                if error.errno != errno.EDQUOT:
+                    raise
+                await copying.remove(self._here, parent, copying.temporary_name(name))
+                if path in changed:
+                    raise Refused(
+                        f"the old primary's {spelled(path)} exceeds a quota of uid {attr.uid} or "
+                        f"gid {attr.gid}: raise it with cfs quota set, then run cfs failback again"
+                    ) from error
+            await self._here.symlink(parent, name, link_to_common(path, common_name))
+
+        waiting = [(b"", await self._there.getattr(self._old_primary.root), top)]
+        while waiting:
+            path, wanted, ino = waiting.pop()
+            listing = await self._old_primary.entries(wanted, path)
+            present = await self._live.entries(await self._here.getattr(ino), path)
+            for name in present.keys() & listing.keys():
+                if listing[name].nlink > 1 and not present[name].target:
+                    self._linked[identity(listing[name].ino)] = present[name].ino
+            missing = [item for item in listing.items() if item[0] not in present]
+            for linked, at_once in ((False, AT_ONCE), (True, 1)):
+                some = [item for item in missing if _has_links(item[1]) == linked]
+                await run_all(partial(copy, ino, path), some, at_once=at_once)
+            await copying.finish(self._old_primary, wanted, self._here, ino)
+            present = await self._live.entries(await self._here.getattr(ino), path)
+            waiting += [
+                (path + b"/" + name, listing[name], attr.ino)
+                for name, attr in present.items()
+                if is_directory(attr)
+            ]
+
+    async def _copy(self, wanted: Attr, parent: int, name: bytes) -> None:
+        """Copy one entry, a directory without its contents. A file is named once it is whole."""
+        if is_directory(wanted):
+            await copying.create_like(self._here, wanted, parent, name)
+        else:
+            temporary = copying.temporary_name(name)
+            await copying.remove(self._here, parent, temporary)
+            await self._bring(wanted, parent, temporary)
+            await self._here.rename(parent, temporary, parent, name)
+        self._took(1)
+
+    async def _bring(self, wanted: Attr, parent: int, name: bytes) -> None:
+        """Create a file of the old primary here, sharing the data that is here already."""
+        here = self._here
+        if known := self._linked.get(identity(wanted.ino)):
+            await here.link(known, parent, name)
+            return
+        ino = await copying.create_like(here, wanted, parent, name)
+        if stat.S_ISREG(wanted.mode) and wanted.size:
+            if common := await self._moved(wanted):
+                await self._entries.contents(await here.getattr(common), await here.getattr(ino))
+            else:
+                await copying.transfer(self._there, wanted, here, ino, self._pace)
+        await copying.finish(self._old_primary, wanted, here, ino)
+        if wanted.nlink > 1:
+            self._linked[identity(wanted.ino)] = ino
+
+    async def _moved(self, wanted: Attr) -> int:
+        """Find a file in the common snapshot if the old primary left its data alone; else 0."""
+        common = await self._entries.attr(seen_in(self._slot, wanted.ino))
+        return common.ino if common is not None and same_data(common, wanted) else 0
+
+    # --- merging
+
+    async def _install(self, plan: Plan, promoted: Tree, kept: KeptTree) -> list[Entry]:
+        """Install the units that can be merged, and return an entry for every other change."""
+        installer = Installer(self._live, await self._aside.directory(b"work"))
+        await installer.recover()
+        entries: list[Entry] = []
+        for unit in plan.units:
+            wanted = [one for one in unit.changes if not installer.has_installed(one.path)]
+            reason = unit.reason
+            if wanted and not reason:
+                self._note(f"merging {spelled(wanted[0].path)}")
+                reason = await installer.install(
+                    wanted, base=promoted, source=kept, watched=self._watched(plan, unit),
+                    reuse=partial(self._reuse, {one.path: one.new for one in wanted}, kept),
+                )  # fmt: skip
+            if reason:
+                entries += [
+                    self._aside.entry_for(change, reason, plan.application_at(change.path))
+                    for change in worth_listing(wanted)
+                ]
+            else:
+                entries += await self._protect(unit.changes)
+        return entries
+
+    async def _protect(self, merged: Sequence[Change]) -> list[Entry]:
+        """Protect merged files as the old primary did. Returns entries for those that cannot be."""
+        entries: list[Entry] = []
+        for path, _, new in merged:
+            if new is None or new.protection is None:
+                continue
+            live = await self._live.find(path)
+            if live is None or (stat.S_ISREG(new.mode) and live.mtime_ns != new.mtime_ns):
+                continue  # somebody has already replaced the merged version
+            try:
+                await copying.protect(self._here, live.ino, new.protection)
+            except (FsError, Refused) as error:
+                if isinstance(error, FsError) and error.errno not in REFUSALS:
+                    raise
+                reason = f"it is merged, but could not be protected as at the old primary: {error}"
+                entries.append(Entry(path=b"protection:" + path, change=SETTING, reason=reason))
+        return entries
+
+    def _watched(self, plan: Plan, unit: Unit) -> Watched:
+        def relevant(path: bytes) -> bool:
+            return path != self._aside.path and plan.key_of(path) in unit.keys
+
+        return Watched(unit.tops, relevant)
+
+    async def _reuse(
+        self, originals: dict[bytes, Attr | None], kept: Tree, path: bytes, copy: Attr
+    ) -> int:
+        """Find the live inode for a file: its own if it was only renamed, else the copy of step 3.
+
+        A link keeps the inode number of a renamed file, and charges no quota a second time.
+        """
+        original = originals.get(path)
+        if original is not None and original.protection is not None:
+            return 0  # once it is protected, its other name could not be removed
+        if original is not None and (ino := await self._moved(original)):
+            common = await self._here.getattr(ino)
+            unchanged = not await differs(self._common, common, self._old_primary, original)
+            if unchanged and (live := await self._still_live(self._common, common)):
+                return live
+        return await self._still_live(kept, copy)
+
+    async def _still_live(self, snapshot: Tree, attr: Attr) -> int:
+        """Return the live inode of a file in a snapshot if it is unchanged; else 0."""
+        live = await self._entries.attr(of_present(attr.ino, self._here.client.router.site()))
+        if live is None or not live.nlink or await differs(snapshot, attr, self._live, live):
+            return 0
+        return live.ino
+
+
+def worth_listing(changes: Sequence[Change]) -> list[Change]:
+    """Leave out annexes, the contents of removed directories, and new ones that have contents."""
+    changes = [one for one in changes if name_of(one.path) != ANNEX_PART]
+    gone = {one.path for one in changes if is_directory(one.old) and not is_directory(one.new)}
+    parents = {parent_of(one.path) for one in changes}
+    return [
+        one
+        for one in changes
+        if parent_of(one.path) not in gone and not (one.old is None and one.path in parents)
+    ]
+
+
+def _copied_whole(plan: Plan) -> set[bytes]:
+    """Return the directories whose unchanged files are copied too."""
+    if plan.entry_count <= COPIED_ENTRIES_MAX:
+        return {b""}
+    found = (plan.application_at(change.path) for change in plan.old_primary)
+    return {path for path in found if path is not None}
+
+
+def _has_links(attr: Attr) -> bool:
+    return attr.nlink > 1 and not is_directory(attr)

@@ -1,0 +1,238 @@
+"""Applies or discards changes that a failback set aside: `cfs site apply` and `cfs site discard`.
+
+Applying never mixes the two sites' versions of an application. A known application directory
+becomes exactly what the old primary had, and an SQLite database is replaced together with its
+write-ahead log and journal. The live tree is kept as a snapshot first. Both commands are jobs, and
+can be interrupted and run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from cfs.core.api import admin
+from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.core.root import sites, snapshots
+from cfs.core.root.records import JobState
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SLOTS, seen_in
+from cfs.fs.root.commands.admin import Table
+from cfs.fs.root.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.jobs.runner import Jobs
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.sites import copying
+from cfs.fs.root.sites.conflicts import Client
+from cfs.fs.root.sites.differences import (
+    Change,
+    Pace,
+    Tree,
+    changes,
+    equal,
+    is_directory,
+    is_within,
+    lineage,
+    name_of,
+    spelled,
+)
+from cfs.fs.root.sites.install import Installer, Watched
+from cfs.fs.root.sites.merge_plan import AREA
+from cfs.fs.root.sites.set_aside import SETTING, Entry, KeptTree, SetAside, snapshot_names
+from cfs.fs.root.snapshots import Snapshots
+
+KIND = "resolve"
+
+
+class Resolving:
+    """The job, for the root leader."""
+
+    def __init__(
+        self, *, replica: RootReplica, snapshots: Snapshots, jobs: Jobs, client: Client
+    ) -> None:
+        self._replica = replica
+        self._snapshots = snapshots
+        self._jobs = jobs
+        self._client = client
+        self.kind = JobKind(name=KIND, run=self.run, unit="entries", key=lambda _spec: KIND)
+        self.table: Table = {admin.SiteResolve: self._begin}
+
+    async def _begin(self, request: admin.SiteResolve, by: str) -> admin.JobId:
+        """Check the request, so that a mistake is refused at once and leaves no failed job."""
+        if not request.paths or (request.whole and not request.apply):
+            raise Malformed("name at least one path; only cfs site apply takes --whole")
+        if primary := sites.follows(self._replica.state):
+            raise Refused(f"this site is read-only: run the command at the primary, {primary}")
+        async with self._client() as files:
+            found = await _selected(files, request)
+        for path in request.paths:
+            if not any(_matches(entry, path) for _, entries in found for entry in entries):
+                raise NotFound(
+                    f"nothing in {spelled(AREA)} is set aside at or below {path}: give a path as "
+                    "cfs site conflicts prints it"
+                )
+        for aside, entries in found if request.apply else ():
+            _check_applicable(aside, entries, request, others=len(found) > 1)
+        for job in self._jobs.active(KIND):
+            if job.state == JobState.FAILED:
+                await self._jobs.control(job.number, state=JobState.CANCELLED)
+        return admin.JobId(id=await self._jobs.start(KIND, admin.plain(request), started_by=by))
+
+    async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
+        """Apply or discard every entry that is still open."""
+        request = msgspec.convert(job.spec, admin.SiteResolve)
+        before = f"before-apply-{job.number}"
+        async with self._client() as files:
+            for aside, entries in await _selected(files, request):
+                installer = Installer(Tree(files), await aside.directory(b"work"))
+                await installer.recover()
+                done = entries
+                if request.apply:
+                    context.message = "applying"
+                    source = self._kept(files, aside)
+                    whole = [_parsed(path, entries) for path in request.paths if request.whole]
+                    done = await apply(
+                        aside, entries, whole, installer, base=await self._keep(files, before),
+                        source=source, pace=context.pace,
+                    )  # fmt: skip
+                await aside.close(done)
+                await aside.tidy(snapshot_names(aside.mark, "").common)
+                await aside.remove_if_empty()
+                context.advance(len(done))
+        if request.apply:
+            return {"applied": context.done, "snapshot": before}
+        return {"discarded": context.done}
+
+    def _kept(self, files: Files, aside: SetAside) -> KeptTree:
+        known = {one.name: one for one in snapshots.ready(self._replica.state)}
+        names = snapshot_names(aside.mark, "")
+        kept, common = known.get(names.old_primary), known.get(names.common)
+        if kept is None:
+            raise Refused(
+                f"the snapshot {names.old_primary} has been deleted: copy the files that you need "
+                f"from {spelled(aside.path)}/tree, then run cfs site discard"
+            )
+        return KeptTree(
+            files, seen_in(kept.epoch % SLOTS, kept.scope),
+            None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS), names.common,
+        )  # fmt: skip
+
+    async def _keep(self, files: Files, before: str) -> Tree:
+        """Take a snapshot of the live tree."""
+        known = {one.name for one in snapshots.ready(self._replica.state)}
+        name, attempt = before, 1
+        while name in known:  # an interrupted run took it, and people may have written since
+            attempt += 1
+            name = f"{before}-{attempt}"
+        taken = await self._snapshots.take(name, scope=ROOT_INO, path="/")
+        return Tree.of_snapshot(files, taken.epoch % SLOTS)
+
+
+async def apply(
+    aside: SetAside, entries: Sequence[Entry], whole: Sequence[bytes], installer: Installer, *,
+    base: Tree, source: Tree, pace: Pace,
+) -> list[Entry]:  # fmt: skip
+    """Make the paths of `entries`, and the directories `whole`, what the old primary had.
+
+    `base` is a new snapshot of the live tree. Returns every entry that this settles, which may be
+    more than were named. Raises Refused, with nothing changed, if a program is in the way.
+    """
+    entries = [entry for entry in entries if entry.change != SETTING]
+    adjusted = {e.path for e in entries if e.change == "permissions" and e.application is None}
+    named = {*whole, *(path for e in entries if e.path not in adjusted for path in e.group)}
+    tops: set[bytes] = set()
+    for path in sorted({await _top(base, source, path) for path in named | adjusted}):
+        if not is_within(path, tops) and (path in named or not is_directory(await base.find(path))):
+            tops.add(path)
+
+    def relevant(path: bytes) -> bool:
+        return path != AREA and not name_of(path).startswith(copying.TEMPORARY)
+
+    wanted = [
+        Change(path, await base.find(path), await source.find(path))
+        for path in sorted(adjusted)
+        if not is_within(path, tops)
+    ]
+    wanted += [
+        change
+        async for change in changes(base, source, sorted(tops), relevant)
+        if not await equal(base, change.old, source, change.new, pace)
+    ]
+    if wanted:
+        watched = Watched(sorted(tops), relevant)
+        if reason := await installer.install(wanted, base=base, source=source, watched=watched):
+            raise Refused(
+                f"the changes were not applied, because {reason}: stop the programs that use "
+                "these files, then run cfs site apply again"
+            )
+    return [
+        entry
+        for entry in await aside.entries()
+        if entry.change != SETTING and (entry.path in adjusted or is_within(entry.path, tops))
+    ]
+
+
+async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
+    """Return a path, or its highest ancestor that has to be brought back with it."""
+    if await source.find(path) is not None:
+        for prefix in lineage(path):
+            if not is_directory(await base.find(prefix)):
+                return prefix
+    return path
+
+
+async def _selected(files: Files, request: admin.SiteResolve) -> list[tuple[SetAside, list[Entry]]]:
+    found = []
+    for aside in await SetAside.all(files):
+        entries = [
+            entry
+            for entry in await aside.entries()
+            if any(_matches(entry, path) for path in request.paths)
+        ]
+        if entries:
+            found.append((aside, entries))
+    return found
+
+
+def _matches(entry: Entry, path: str) -> bool:
+    """Tell whether an entry is at or below a path. `/` matches settings too."""
+    if path == "/":
+        return True
+    prefix = path.rstrip("/") + "/"
+    return (spelled(entry.path) + "/").startswith(prefix) or spelled(entry.beside) == path
+
+
+def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
+    """Return the bytes of a directory that was given as text, from an entry below it."""
+    for entry in entries:
+        for prefix in (b"", *lineage(entry.path)):
+            if spelled(prefix).rstrip("/") == path.rstrip("/"):
+                return prefix
+    raise Refused(f"--whole needs a path in the live tree that has changes set aside, not {path}")
+
+
+def _check_applicable(
+    aside: SetAside, entries: Sequence[Entry], request: admin.SiteResolve, *, others: bool
+) -> None:
+    if others:
+        raise Refused(
+            "these paths were set aside by more than one failback: name the files below "
+            f"{spelled(aside.path)} that cfs site conflicts prints, or discard the older ones"
+        )
+    named = {path.rstrip("/") for path in request.paths}
+    for entry in entries:
+        if entry.change == SETTING and (spelled(entry.path) in named or len(entries) == 1):
+            raise Refused(f"{spelled(entry.path)} is a setting, not a file: {entry.reason}")
+        application = entry.application
+        if application is not None and not any(
+            spelled(prefix).rstrip("/") in named for prefix in (b"", *lineage(application))
+        ):
+            raise Refused(
+                f"{spelled(entry.path)} belongs to the application directory "
+                f"{spelled(application)}, which can only be replaced whole: name that directory, "
+                f"or copy {spelled(entry.beside)} yourself"
+            )
+    for path in request.paths if request.whole else ():
+        _parsed(path, entries)

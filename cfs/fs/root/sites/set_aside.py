@@ -1,0 +1,276 @@
+"""The place where a failback keeps the old primary's changes that it did not merge.
+
+It lies in the file system itself, away from every application's directory, so both sites have it
+at every feature level and its size is not limited:
+
+    /.cfs-failback/SITE-TERM/    closed to users until the failback has finished with it
+        tree/PATH                the old primary's version of PATH. Files and directories have the
+                                 owners, modes and ACLs that they had there
+        notes/N                  describes a change that is not a regular file, such as a removal
+        index/N                  msgpack: a list of `Entry`. The directory appears when it is whole
+        work/                    the journals of `install`
+
+An entry is open for as long as its `beside` file exists.
+
+Before anything is merged, `tree` holds the whole tree of the old primary, and a snapshot of it is
+taken (`KeptTree`). In a large file system, entries that the old primary did not change are only
+symbolic links into the last common snapshot.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from cfs.core.api.meta import Attr
+from cfs.core.api.snapshots import OF_FAILBACK
+from cfs.core.errors import FsError, Refused
+from cfs.core.ids import ROOT_INO
+from cfs.fs.client.files import Files
+from cfs.fs.root.sites import copying
+from cfs.fs.root.sites.applications import database_files
+from cfs.fs.root.sites.differences import (
+    ANNEX_PART,
+    Change,
+    Tree,
+    is_directory,
+    is_within,
+    lineage,
+    name_of,
+    parent_of,
+    spelled,
+)
+from cfs.fs.root.sites.merge_plan import AREA
+from cfs.net.tasks import run_all
+
+PAGE_ENTRIES = 250
+"""Entries in one file of the index, which is also one answer to `cfs site conflicts`."""
+AT_ONCE = 16
+SETTING = "setting"
+
+
+class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """One change of the old primary that is not in the live tree."""
+
+    path: bytes
+    """For a setting, its name, such as `snapshot:NAME`."""
+    change: str
+    """A `Change.kind`, or `SETTING`."""
+    reason: str
+    application: bytes | None = None
+    """The known application directory around the path, which is only ever applied whole."""
+    beside: bytes = b""
+    """A regular file: the old primary's version, or a note."""
+
+    @property
+    def group(self) -> list[bytes]:
+        """The paths that must be applied together with this one."""
+        return database_files(self.path) if self.application is None else [self.application]
+
+
+class SnapshotNames(NamedTuple):
+    """The names of the three snapshots of a failback."""
+
+    common: str
+    old_primary: str
+    promoted: str
+
+
+def mark_of(old_primary: str, term: int) -> str:
+    """Name the failback that follows the promotion of `term`."""
+    return f"{old_primary}-{term}"
+
+
+def snapshot_names(mark: str, promoted: str) -> SnapshotNames:
+    """Return the names of the snapshots that belong to a failback."""
+    old_primary, _, term = mark.rpartition("-")
+    prefix = f"{OF_FAILBACK}{term}-"
+    return SnapshotNames(f"last-common-{term}", prefix + old_primary, prefix + promoted)
+
+
+def link_to_common(path: bytes, snapshot: str) -> bytes:
+    """Return the target of the placeholder for an unchanged path, as seen below `.snapshots`."""
+    return b"../" * path.count(b"/") + snapshot.encode() + path.replace(ANNEX_PART, b"annex")
+
+
+class KeptTree(Tree):
+    """The snapshot of the old primary's tree, with its placeholders resolved."""
+
+    def __init__(self, files: Files, root: int, common: Tree | None, common_name: str) -> None:
+        """Pass None for `common` if an administrator has deleted that snapshot."""
+        super().__init__(files, root)
+        self._common = common
+        self._common_name = common_name
+
+    async def resolve(self, attr: Attr, path: bytes) -> Attr:
+        """Return the entry of the last common snapshot in the place of a placeholder."""
+        if not attr.target or attr.target != link_to_common(path, self._common_name):
+            return attr
+        found = None if self._common is None else await self._common.find(path)
+        if found is None:
+            raise Refused(
+                f"{spelled(path)} was kept in the snapshot {self._common_name}, which has been "
+                f"deleted: copy the files that you need from {spelled(AREA)}"
+            )
+        return found
+
+
+class SetAside:
+    """The directory of one failback."""
+
+    def __init__(self, files: Files, mark: str) -> None:
+        self.mark = mark
+        self.path = AREA + b"/" + mark.encode()
+        self._files = files
+        self._live = Tree(files)
+
+    @classmethod
+    async def all(cls, files: Files) -> list[SetAside]:
+        """Return the directories of all failbacks, oldest first."""
+        live = Tree(files)
+        area = await live.find(AREA)
+        marks = map(spelled, await live.entries(area if _is_ours(area) else None, AREA))
+        terms = {mark: mark.rpartition("-")[2] for mark in marks}
+        known = sorted((int(term), mark) for mark, term in terms.items() if term.isdecimal())
+        return [cls(files, mark) for _, mark in known]
+
+    async def directory(self, name: bytes) -> int:
+        """Return a subdirectory, creating it and its parents if they are missing."""
+        files, area = self._files, await self._live.find(AREA)
+        if area is not None and not _is_ours(area):
+            raise Refused(
+                f"{spelled(AREA)} is not a directory that only root can change: rename it, then "
+                "run cfs failback again"
+            )
+        top = await copying.directory(files, ROOT_INO, name_of(AREA), 0o755)
+        own = await copying.directory(files, top, self.mark.encode())
+        return await copying.directory(files, own, name)
+
+    async def is_listed(self) -> bool:
+        """Tell whether the index is complete, which it is once the merge is over."""
+        return await self._live.find(self.path + b"/index") is not None
+
+    async def write_index(self, entries: Sequence[Entry]) -> None:
+        """Write the index, and a note for every entry that has no `beside` file yet."""
+        files = self._files
+        notes, pages = await self.directory(b"notes"), await self.directory(b"index.new")
+        own = (await files.getattr(pages)).parent
+        for name in await self._live.entries(await files.getattr(pages), b""):
+            await files.unlink(pages, name)
+        listed: list[Entry] = []
+        for number, entry in enumerate(entries):
+            beside = entry.beside or self.path + b"/notes/%d" % number
+            if not entry.beside:
+                await copying.write_record(files, notes, name_of(beside), self._note(entry))
+            listed.append(msgspec.structs.replace(entry, beside=beside))
+        for page, start in enumerate(range(0, len(listed), PAGE_ENTRIES)):
+            data = msgspec.msgpack.encode(listed[start : start + PAGE_ENTRIES])
+            await copying.write_record(files, pages, b"%d" % page, data)
+        await files.rename(own, b"index.new", own, b"index")
+
+    def entry_for(self, change: Change, reason: str, application: bytes | None) -> Entry:
+        """Describe a change that is set aside."""
+        is_file = change.new is not None and stat.S_ISREG(change.new.mode)
+        is_file = is_file and ANNEX_PART not in change.path  # no mount can open a file in there
+        if change.new is not None and change.new.protection is not None:
+            reason += "; the copy lacks the chattr or Object Lock protection of the original"
+        return Entry(
+            path=change.path, change=change.kind, reason=reason, application=application,
+            beside=self.path + b"/tree" + change.path if is_file else b"",
+        )  # fmt: skip
+
+    async def page(self, number: int) -> list[Entry] | None:
+        """Return the open entries of one page of the index, or None after the last page."""
+        attr = await self._live.find(self.path + b"/index/%d" % number)
+        if attr is None:
+            return None
+        data = await copying.read_record(self._files, attr)
+        entries = msgspec.msgpack.decode(data, type=list[Entry])
+        closed: set[Entry] = set()
+
+        async def look(entry: Entry) -> None:
+            if await self._live.find(entry.beside) is None:
+                closed.add(entry)
+
+        await run_all(look, entries, at_once=AT_ONCE)
+        return [entry for entry in entries if entry not in closed]
+
+    async def entries(self) -> list[Entry]:
+        """Return all open entries."""
+        found: list[Entry] = []
+        number = 0
+        while (page := await self.page(number)) is not None:
+            found += page
+            number += 1
+        return found
+
+    async def close(self, entries: Iterable[Entry]) -> None:
+        """Remove the `beside` files of entries that have been applied or discarded."""
+        for entry in entries:
+            parent = await self._live.find(parent_of(entry.beside))
+            if parent is not None and is_directory(parent):
+                await copying.remove(self._files, parent.ino, name_of(entry.beside))
+
+    async def tidy(self, common_name: str) -> None:
+        """Remove everything that no open entry needs, and let users read their own files."""
+        files, entries = self._files, await self.entries()
+        own = await self._live.find(self.path)
+        if own is None:
+            return
+        await self._drop(own.ino, b"work")
+        whole = {
+            path
+            for entry in entries
+            if entry.change != "permissions" or entry.application is not None
+            for path in entry.group
+        }
+        needed = {path for entry in entries for path in lineage(entry.path)}
+        waiting = [(b"", await self._live.child(own, b"tree"))]
+        while waiting:
+            path, directory = waiting.pop()
+            for name, attr in (await self._live.entries(directory, path)).items():
+                below = path + b"/" + name
+                placeholder = attr.target == link_to_common(below, common_name)
+                if directory is not None and (
+                    placeholder or not (below in needed or is_within(below, whole))
+                ):
+                    await self._drop(directory.ino, name)
+                elif is_directory(attr):
+                    waiting.append((below, attr))
+        await files.setattr(own.ino, mode=0o755)
+
+    async def remove_if_empty(self) -> None:
+        """Remove this directory if no entry is open, and `AREA` with the last one; then sync."""
+        area = await self._live.find(AREA)
+        if area is not None and _is_ours(area) and not await self.entries():
+            await self._drop(area.ino, self.mark.encode())
+            if not await self._live.entries(area, AREA):
+                await self._files.rmdir(ROOT_INO, name_of(AREA))
+        await self._files.sync()
+
+    async def _drop(self, parent: int, name: bytes) -> None:
+        try:
+            await copying.remove(self._files, parent, name)
+        except FsError as error:
+            if error.errno != errno.EPERM:  # a copy that somebody has protected stays
+                raise
+
+    def _note(self, entry: Entry) -> bytes:
+        if entry.change == SETTING:
+            return f"{entry.reason}\n".encode()
+        lines = [
+            f"path: {spelled(entry.path)}",
+            f"change at the old primary: {entry.change}",
+            f"set aside because {entry.reason}",
+        ]
+        if entry.change != "removed" and ANNEX_PART not in entry.path:
+            lines.append(f"the old primary's version: {spelled(self.path + b'/tree' + entry.path)}")
+        return "".join(f"{line}\n" for line in lines).encode()
+
+
+def _is_ours(area: Attr | None) -> bool:
+    return area is not None and is_directory(area) and not area.uid and not area.mode & 0o022

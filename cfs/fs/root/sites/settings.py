@@ -1,0 +1,225 @@
+"""Reconciles at failback what administrators changed at the old primary after the sites diverged.
+
+A promotion without the other site records the replicated settings as a baseline, so that each
+site's later changes can be told apart without comparing clocks. It is a wrapped secret of the root
+group: msgpack of `Baseline`.
+
+An S3 key that either site revoked stays revoked, and a bucket that either site closed to the public
+stays closed. New keys and other changes of buckets are carried over unless they collide. Changes of
+snapshots, schedules, quotas and the trash are only listed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from cfs.core.api import root
+from cfs.core.api.quota import NAMES, UNLIMITED
+from cfs.core.api.s3 import Access, Bucket
+from cfs.core.api.site import GetSettings, Site, SiteSettings
+from cfs.core.errors import NotFound
+from cfs.core.kv import MemoryStore
+from cfs.core.root import commands, quotas, sites, snapshots
+from cfs.fs.root.commands import s3
+from cfs.fs.root.keys.vault import Vault
+from cfs.fs.root.replica import RootReplica
+from cfs.fs.root.sites.link import Link
+from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.net.handlers import Context, Handler
+
+SECRET = "site-baseline"  # noqa: S105 - a name
+
+Records = tuple[tuple[bytes, bytes], ...]
+
+
+class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The replicated settings at the moment of a promotion."""
+
+    term: int
+    """The term that the promotion began; 0 if the baseline is only estimated."""
+    keys: tuple[str, ...]
+    buckets: tuple[Bucket, ...]
+    records: Records
+
+
+class Outcome(NamedTuple):
+    """The S3 access table after a failback, and what happens to each change of the old primary."""
+
+    access: Access
+    carried: list[str]
+    listed: list[Entry]
+
+
+class Settings:
+    """The root leader's part, at both sites."""
+
+    def __init__(self, *, replica: RootReplica, vault: Vault) -> None:
+        self._replica = replica
+        self._vault = vault
+        self.handlers: Mapping[str, Handler] = {"site.settings": self._give}
+
+    async def remember(self, term: int) -> None:
+        """Record the baseline. This site must still be the secondary."""
+        state = self._replica.state
+        await self._store(_baseline(term, s3.read_access(self._vault, state), sites.shared(state)))
+
+    async def reconcile(
+        self, link: Link, there: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
+    ) -> Outcome:
+        """Compare the settings of both sites and, with `commit`, store the resulting S3 access.
+
+        Without `merge`, only revocations are carried over.
+        """
+        reply: root.GetVolumeKeysReply = await link.ask(
+            "root.keys", root.GetVolumeKeys(access=True)
+        )
+        theirs, records = reply.access or Access(), None
+        if there.safe_failback:
+            records = (await link.ask("site.settings", GetSettings())).records
+        async with self._vault.changing:
+            state = await self._replica.read()
+            ours, shared = s3.read_access(self._vault, state), sites.shared(state)
+            base = self._load(term) or _estimate(ours, shared, promoted_ms)
+            outcome = merge_access(base, theirs, ours, merge=merge)
+            outcome.listed.extend(list_records(base, records, shared))
+            if commit and outcome.access != ours:
+                await s3.write_access(self._vault, self._replica, outcome.access)
+            if commit and merge and base.term:  # a repetition must not undo a later revocation
+                await self._store(_baseline(term, theirs, base.records))
+        return outcome
+
+    async def _give(self, _context: Context, _request: GetSettings, _payload: Any) -> SiteSettings:
+        return SiteSettings(records=sites.shared(await self._replica.read()))
+
+    def _load(self, term: int) -> Baseline | None:
+        try:
+            packed = self._vault.open_named(self._replica.state, SECRET)
+        except NotFound:
+            return None
+        found = msgspec.msgpack.decode(packed, type=Baseline)
+        return found if found.term == term else None
+
+    async def _store(self, baseline: Baseline) -> None:
+        blob = self._vault.wrap_named(SECRET, msgspec.msgpack.encode(baseline))
+        await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
+
+
+def merge_access(base: Baseline, theirs: Access, ours: Access, *, merge: bool) -> Outcome:
+    """Merge the old primary's S3 access table (`theirs`) into the promoted site's (`ours`)."""
+    carried: list[str] = []
+    listed: list[Entry] = []
+    merge = merge and bool(base.term)  # an estimate cannot tell a new key from a revoked one
+    keys = {key.access: key for key in ours.keys}
+    for name in sorted(keys.keys() & set(base.keys) - {key.access for key in theirs.keys}):
+        del keys[name]
+        carried.append(f"the S3 key {name} stays revoked")
+    for key in theirs.keys:
+        if key.access in keys or key.access in base.keys:
+            continue
+        if merge and len(keys) < s3.KEYS_MAX:
+            keys[key.access] = key
+            carried.append(f"the S3 key {key.access} of {key.user} is added")
+        else:
+            listed.append(_entry(f"s3-key:{key.access}", f"a key of {key.user}", "s3 key create"))
+    access = msgspec.structs.replace(ours, keys=tuple(keys.values()))
+    return _merge_buckets(base, theirs, Outcome(access, carried, listed), merge=merge)
+
+
+def _merge_buckets(base: Baseline, theirs: Access, so_far: Outcome, *, merge: bool) -> Outcome:
+    ours, carried, listed = so_far
+    before, there, buckets = (
+        {bucket.name: bucket for bucket in table.buckets} for table in (base, theirs, ours)
+    )
+    for name in sorted(before.keys() | there.keys()):
+        old, new, now = (table.get(name, Bucket(name=name)) for table in (before, there, buckets))
+        if new in (old, now):
+            continue
+        if merge and now == old:
+            buckets[name] = new
+            if name not in there:
+                del buckets[name]
+            carried.append(f"the settings of the bucket {name} are carried over")
+            continue
+        if old.public and now.public and not new.public:
+            buckets[name] = now = msgspec.structs.replace(now, public=False)
+            carried.append(f"the bucket {name} stays private")
+        if new != now:
+            state = f"path {new.path or '/' + name}, {'public' if new.public else 'private'}"
+            listed.append(_entry(f"s3-bucket:{name}", state, "s3 bucket set"))
+    return Outcome(msgspec.structs.replace(ours, buckets=tuple(buckets.values())), carried, listed)
+
+
+def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Iterator[Entry]:
+    """List the snapshots, schedules, quotas and trash settings that the old primary changed."""
+    if theirs is None:
+        reason = (
+            "the old primary runs an older release, so changes to its snapshots, schedules, "
+            "quotas and trash could not be read and are not carried over"
+        )
+        yield Entry(path=b"settings:unknown", change=SETTING, reason=reason)
+        return
+    before, there, here = map(_described, (base.records, theirs, ours))
+    for name in sorted(before.keys() | there.keys()):
+        if there.get(name) in (before.get(name), here.get(name)):
+            continue
+        kind = name.partition(":")[0]
+        if name in there and kind == "snapshot":
+            reason = f"the old primary took this snapshot ({there[name]}); it is not carried over"
+            yield Entry(path=name.encode(), change=SETTING, reason=reason)
+        elif name in there:
+            yield _entry(name, there[name], _COMMANDS[kind][0])
+        elif base.term and not before[name].endswith(_SCHEDULED):
+            yield _entry(name, "removed it", _COMMANDS[kind][1], verb="")
+
+
+_SCHEDULED = ", scheduled"
+_COMMANDS = {
+    "snapshot": ("snapshot create", "snapshot delete"),
+    "schedule": ("snapshot schedule", "snapshot schedule"),
+    "quota": ("quota set", "quota remove"),
+    "trash": ("trash keep", "trash keep"),
+}
+"""The commands that set and that remove each kind of setting."""
+
+
+def _described(records: Records) -> dict[str, str]:
+    """Describe each setting by name, leaving out the fields that change by themselves."""
+    state = MemoryStore()
+    for key, value in records:
+        state.put(key, value)
+    found = {"trash:keep": f"{snapshots.trash(state).keep_s} s"}
+    for one in snapshots.ready(state):
+        scheduled = _SCHEDULED if one.schedule else ""
+        found[f"snapshot:{one.name}"] = f"number {one.epoch}, of {one.path}{scheduled}"
+    for schedule in snapshots.read_schedules(state):
+        kept = sorted(schedule.keep.items())
+        found[f"schedule:{schedule.path}"] = ", ".join(f"{n} {period}" for period, n in kept)
+    for quota in quotas.read_all(state):
+        limits = {
+            "bytes": quota.bytes_hard, "soft bytes": quota.bytes_soft,
+            "inodes": quota.inodes_hard, "soft inodes": quota.inodes_soft,
+        }  # fmt: skip
+        if quota.phase != quotas.QuotaPhase.CLEARING:
+            text = "".join(f"{n} {what}, " for what, n in limits.items() if n != UNLIMITED)
+            name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"
+            found[name] = f"{text}{quota.grace_s} s of grace"
+    return found
+
+
+def _entry(name: str, state: str, command: str, verb: str = "had ") -> Entry:
+    reason = f"the old primary {verb}{state}; if that is still wanted, run cfs {command}"
+    return Entry(path=name.encode(), change=SETTING, reason=reason)
+
+
+def _baseline(term: int, access: Access, records: Records) -> Baseline:
+    keys = tuple(key.access for key in access.keys)
+    return Baseline(term=term, keys=keys, buckets=access.buckets, records=records)
+
+
+def _estimate(ours: Access, records: Records, promoted_ms: int) -> Baseline:
+    """Stand in for the baseline that an older release did not record when it promoted this site."""
+    earlier = tuple(key for key in ours.keys if key.created_ms <= promoted_ms)
+    return _baseline(0, msgspec.structs.replace(ours, keys=earlier), records)

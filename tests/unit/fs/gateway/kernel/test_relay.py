@@ -1,0 +1,180 @@
+"""A mount changes its daemon while programs wait, on every kernel's protocol.
+
+A socket that keeps message boundaries plays /dev/fuse: what was read is not sent again, unless the
+kernel can and is asked to.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+from struct import Struct
+
+import pytest
+import trio
+
+from cfs.core.errors import Refused
+from cfs.core.levels import Newer
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.attachment import MountOptions
+from cfs.fs.gateway.fuse.kernel.door import (
+    FORMAT,
+    SOCKET,
+    Door,
+    Hello,
+    Reply,
+    State,
+    _receive,
+    _send,
+)
+from cfs.fs.gateway.fuse.kernel.door import take as take_mount
+from cfs.fs.gateway.fuse.kernel.flags import Init
+from cfs.fs.gateway.fuse.kernel.mount import Leaving, build
+from cfs.fs.gateway.fuse.kernel.notify import RESEND
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.unstored import listen, reachable
+from tests.unit.fs.client.test_handover import take
+from tests.unit.fs.client.world import World, open_world
+from tests.unit.fs.gateway.kernel.test_session import ENTRY, OPEN, Kernel, init
+
+SINCE = {
+    32: range(28), 33: (28, 29), 36: (30, 32, 33), 38: (34, 35), 39: (36,), 40: (37, 38, 39),
+    41: (40,), 42: (41,), 43: (42,),
+}  # fmt: skip
+"""Bits of INIT by the protocol's minor version, as linux/fuse.h tells its history."""
+PROTOCOLS = (32, 34, 36, 37, 38, 39, 40, 41, 45)
+"""Of Linux 5.10 to 6.18."""
+LOCK = Struct("=QQQQIIII")
+EXCLUSIVE, UNLOCK = 1, 2
+HOLDER, WAITER = 7, 8
+NEW = Hello(FORMAT, takes_requests=True, features="idmap")
+OLD = Hello(FORMAT)
+
+
+def offered(minor: int) -> int:
+    return sum(1 << bit for since, bits in SINCE.items() if since <= minor for bit in bits)
+
+
+class Daemon:
+    """One that serves the connection until told to pause."""
+
+    def __init__(self, files: Files, device: int) -> None:
+        self.files = files
+        self.operations, self.session, notifier = build(files, device, MountOptions())
+        self.leaving = Leaving(files, self.operations, self.session, notifier)
+        self._paused = trio.Event()
+
+    async def serve(self) -> None:
+        self._paused = trio.Event()
+        async with trio.open_nursery() as waiting:
+            self.operations.replies.invalidator.start(waiting)
+            paused = await self.session.serve(waiting)
+            assert paused
+            self._paused.set()
+            await trio.sleep_forever()
+
+    async def leave(self, taker: Hello) -> State:
+        self.session.pause()
+        await self._paused.wait()
+        return await self.leaving.prepare(taker)
+
+
+@contextlib.asynccontextmanager
+async def one_waits(minor: int) -> AsyncIterator[tuple[World, Kernel, Daemon, int, bytes, int]]:
+    """Yield a connection on which one program has a lock, and another waits for it."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    ours.setblocking(False)
+    async with open_world() as world:
+        with ours, theirs:
+            kernel = Kernel(theirs)
+            daemon = Daemon(await world.client("a"), ours.fileno())
+            world.nursery.start_soon(daemon.serve)
+            await kernel.ask(Opcode.INIT, init(minor, offered(minor)))
+            made = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
+            ino = ENTRY.unpack_from(made)[0]
+            fh = OPEN.unpack_from(made, 128)[0]
+            held = LOCK.pack(fh, HOLDER, 0, 9, EXCLUSIVE, 40, 0, 0)
+            await kernel.ask(Opcode.SETLK, held, node=ino)
+            wanted = LOCK.pack(fh, WAITER, 0, 9, EXCLUSIVE, 41, 0, 0)
+            waits = kernel.send(Opcode.SETLKW, wanted, node=ino)
+            await kernel.ask(Opcode.GETATTR, bytes(16))  # that was read after the other
+            free = LOCK.pack(fh, HOLDER, 0, 9, UNLOCK, 40, 0, 0)
+            yield world, kernel, daemon, ino, free, waits
+            world.nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("minor", PROTOCOLS)
+def test_who_waits_for_a_lock_gets_it_from_the_next_daemon(minor: int) -> None:
+    async def scenario() -> None:
+        async with one_waits(minor) as (world, kernel, first, ino, free, waits):
+            daemon = first
+            for _ in range(2):
+                state = await daemon.leave(NEW)
+                device = daemon.leaving._notifier._device
+                daemon = Daemon(await take(world, state.files), device)
+                daemon.operations.restore(state)
+                daemon.leaving.take_up(state)
+                world.nursery.start_soon(daemon.serve)
+                await kernel.ask(Opcode.GETATTR, bytes(16))
+                assert waits not in kernel.answers
+            await kernel.ask(Opcode.SETLK, free, node=ino)
+            assert await kernel.answer(waits) == (0, b"")
+            assert RESEND not in {-error for error, _ in kernel.answers.values()}
+
+    trio.run(scenario)
+
+
+@pytest.mark.parametrize("minor", PROTOCOLS)
+def test_who_waits_for_a_lock_gets_it_when_nobody_takes_the_mount(minor: int) -> None:
+    """A taker that knows nothing of such requests is refused where the kernel sends them once."""
+
+    async def scenario() -> None:
+        async with one_waits(minor) as (world, kernel, daemon, ino, free, waits):
+            if offered(minor) & Init.ALLOW_IDMAP:
+                with pytest.raises(Refused, match="id mappings"):
+                    await daemon.leave(OLD)
+            elif offered(minor) & Init.HAS_RESEND:
+                await daemon.leave(OLD)
+            else:
+                with pytest.raises(Refused, match="wait for locks"):
+                    await daemon.leave(OLD)
+            daemon.leaving.stay()
+            world.nursery.start_soon(daemon.serve)
+            await kernel.ask(Opcode.SETLK, free, node=ino)
+            assert await kernel.answer(waits) == (0, b"")
+
+    trio.run(scenario)
+
+
+def test_a_taker_of_another_format_is_refused_by_name_and_the_mount_stays(tmp_path: Path) -> None:
+    """Asked by later software, and asking a later daemon."""
+    paused: list[None] = []
+
+    async def scenario() -> None:
+        async with trio.open_nursery() as nursery:
+            door = Door(tmp_path, lambda _leave: None)
+            await nursery.start(door.run, lambda: paused.append(None))
+            with trio.socket.socket(socket.AF_UNIX) as taker:
+                with reachable(tmp_path, SOCKET) as short:
+                    await taker.connect(short)
+                await _send(taker, [2, True, "more"])
+                reply, _ = await _receive(taker, Reply)
+            assert "hands over in format 1, and the software that asks in format 2" in reply.refused
+            nursery.cancel_scope.cancel()
+        async with listen(tmp_path, SOCKET, 1) as listening, trio.open_nursery() as nursery:
+
+            async def later() -> None:
+                taker, _ = await listening.accept()
+                with taker:
+                    await _send(taker, [["a state of another form"], ""])
+                    assert await taker.recv(99)  # the hello
+                    assert await taker.recv(99) == b""  # and no word that it is taken
+
+            nursery.start_soon(later)
+            with pytest.raises(Newer, match=r"the state of a mount holds .*install the release"):
+                await take_mount(tmp_path)
+
+    trio.run(scenario)
+    assert not paused

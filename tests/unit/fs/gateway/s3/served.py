@@ -1,0 +1,129 @@
+"""A gateway over the metadata service in memory, at a real address, for real clients."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from unittest import mock
+
+import boto3
+import pytest
+import trio
+from botocore.config import Config
+from msgspec.structs import replace
+
+from cfs.core.api.s3 import Access, Bucket, Key
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth.access import AccessTable
+from cfs.fs.gateway.s3.gateway import Gateway, refuse
+from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.net.http import connection
+from cfs.net.http.service import Service
+from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+from tests.unit.fs.client import world as world_in_memory
+from tests.unit.fs.client.world import World, open_world
+
+ROOT = Key(access="ROOT", secret="root's secret", user="root", uid=0, gid=0)
+ANN = Key(access="ANN", secret="ann's secret", user="ann", uid=1001, gid=1001)
+BOB = Key(access="BOB", secret="bob's secret", user="bob", uid=1002, gid=1002)
+CYD = Key(access="CYD", secret="cyd's secret", user="cyd", uid=1003, gid=1003, groups=(1001,))
+GUEST = Key(
+    access="GUEST", secret="guest", user="root", uid=0, gid=0,
+    grants={"shown": "read", "inbox": "write"},
+)  # fmt: skip
+BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
+NUMBERS = itertools.count(1)
+"""For the names of buckets; not in `conftest`, which is imported under two names."""
+BOTH_LAYOUTS = pytest.mark.parametrize(
+    "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
+)
+"""Runs a test at level 1, where hidden state is in `.s3`, and at level 4."""
+
+
+class Served:
+    """The gateway, and a second client of the same files, as a mount has it."""
+
+    def __init__(self, level: int, table: Access | None = None) -> None:
+        self.level = level
+        self._table = table
+        self.world: World
+        self.port = 0
+        self.files: Files
+        self.gateway: Gateway
+        self._token: trio.lowlevel.TrioToken
+        self._ended = trio.Event()
+        self._ready = threading.Event()
+        self._thread = threading.Thread(target=trio.run, args=(self._run,), daemon=True)
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self.port}"
+
+    def client(self, key: Key = ROOT, url: str = "", **config):
+        config = {"retries": {"total_max_attempts": 1}, "s3": {"addressing_style": "path"}} | config
+        return boto3.client(
+            "s3", endpoint_url=url or self.url, region_name="us-east-1", config=Config(**config),
+            aws_access_key_id=key.access, aws_secret_access_key=key.secret,
+        )  # fmt: skip
+
+    def do(self, function, *arguments):
+        """Call an async function where the gateway runs."""
+        return trio.from_thread.run(function, *arguments, trio_token=self._token)
+
+    def raise_level(self, level: int) -> None:
+        """Let the cluster and all its clients be at a higher level."""
+        self.level, self.world.map = level, replace(self.world.map, level=level)
+        for files in self.world.clients.values():
+            files.client.router._view.map = self.world.map
+
+    async def _run(self) -> None:
+        self._token = trio.lowlevel.current_trio_token()
+        with mock.patch.object(world_in_memory, "Clock", SystemClock):
+            await self._serve()
+
+    async def _serve(self) -> None:
+        async with open_world() as world, trio.open_nursery() as nursery:
+            self.world = world
+            world.map = replace(world.map, level=self.level)
+            access = AccessTable(self._access)
+            await nursery.start(access.run)
+            self.gateway = gateway = Gateway(
+                files=await world.client("gateway"), access=access, clock=SystemClock(),
+                threads=TrioThreads(), entropy=SystemEntropy(), hosts=Hosts(["S3.example"]),
+            )  # fmt: skip
+            self.files = await world.client("mount")
+            service = Service(gateway.answer, name="s3", refuse=refuse)
+            await nursery.start(service.run, "127.0.0.1", 0)
+            self.port = service.addresses[0][1]
+            self._ready.set()
+            await self._ended.wait()
+            nursery.cancel_scope.cancel()
+
+    async def _access(self) -> Access:
+        return self._table or Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
+
+
+@contextlib.contextmanager
+def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
+    connection._LOG = mock.Mock()  # another thread's lines would land between those of pytest
+    served = Served(level, table)
+    served._thread.start()
+    assert served._ready.wait(20)
+    yield served
+    trio.from_thread.run_sync(served._ended.set, trio_token=served._token)
+    served._thread.join(20)
+
+
+def ask(url, method="GET", body=None, headers=None):
+    """Give status and body of an unsigned request."""
+    headers = {"Content-Type": ""} | (headers or {})
+    request = urllib.request.Request(url, data=body, method=method, headers=headers)
+    try:
+        with urllib.request.urlopen(request, timeout=10) as answer:
+            return answer.status, answer.read(), answer.headers
+    except urllib.error.HTTPError as error:
+        return error.code, error.read(), error.headers

@@ -1,0 +1,61 @@
+"""What gateways stored at a site that was left comes over at failback, hidden state included."""
+
+from __future__ import annotations
+
+import trio
+
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.objects.metadata import Notes, read_notes
+from cfs.fs.gateway.s3.objects.settings import write_setting
+from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
+from cfs.fs.gateway.s3.objects.versions import ENABLED, Versions
+from cfs.fs.gateway.s3.objects.writing import Writer
+from cfs.fs.root.sites.merge_plan import Options
+from cfs.net.system import SystemEntropy, TrioThreads
+from tests.unit.fs.root.sites.diverged import Sites, with_sites
+
+KEYS = (b"d/f", b"d//x", b"new/")
+
+
+class Site:
+    """The storage half of a gateway, and one bucket."""
+
+    def __init__(self, files: Files, ino: int) -> None:
+        self.files, self.bucket, self.tree = files, Bucket("b", ino, ITSELF), Tree(files)
+        self.writer = Writer(self.tree, TrioThreads(), SystemEntropy())
+        self.versions = Versions(self.tree, self.writer, files.client.clock, SystemEntropy())
+
+    async def put(self, key: bytes, text: str) -> None:
+        notes = Notes(etag=text)
+        goal = await self.versions.begin(self.bucket, key, notes)
+        await self.writer.put_bytes(goal, text.encode(), notes, {})
+        await self.files.sync()
+
+    async def etags(self, key: bytes) -> list[str]:
+        current = (await self.tree.find(self.bucket, key)).attr
+        older = await self.versions.of(self.bucket, key, current.ino)
+        return [(await read_notes(self.files, current)).etag, *(one.notes.etag for one in older)]
+
+
+def test_versions_unusual_keys_and_etags_come_over() -> None:
+    async def story(sites: Sites) -> None:
+        ino = (await sites.first.make_directories("/b")).ino
+        first = Site(sites.first, ino)
+        await write_setting(sites.first, first.bucket, "versioning", ENABLED)
+        for key in KEYS[:2]:
+            await first.put(key, "common")
+        await sites.diverge()
+        there, here = Site(sites.a, ino), Site(sites.b, ino)
+        await trio.sleep(1)
+        for key in KEYS:
+            await there.put(key, "second")
+            await there.put(key, "third")
+        other = Site(sites.b, (await sites.b.make_directories("/other")).ino)
+        await other.put(b"d/./y", "here")
+        assert await sites.merge(Options(merge=True)) == {}
+        for key in KEYS:
+            assert await here.etags(key) == await there.etags(key)
+        assert await here.etags(b"d//x") == ["third", "second", "common"]
+        assert await other.etags(b"d/./y") == ["here"]
+
+    with_sites(story, level=4)

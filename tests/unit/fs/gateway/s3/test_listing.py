@@ -1,0 +1,85 @@
+"""Listings: in the order of keys, whole at any page size, whatever else happens."""
+
+import itertools
+import random
+
+import pytest
+
+from cfs.fs.gateway.s3.objects import order
+from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS
+from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+
+pytestmark = BOTH_LAYOUTS
+KEYS = [
+    "a", "a b", "a+b", "a-b", "a.b", "a/b", "a/c/d", "a0", "b/", "b/x", "b//y", "c", "c/d", "é/1",
+    "é/2", "z/y/x/w", "zz",
+]  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def filled(s3):
+    s3.create_bucket(Bucket="listed")
+    for key in random.Random(1).sample(KEYS, len(KEYS)):
+        s3.put_object(Bucket="listed", Key=key, Body=b"")
+    return "listed"
+
+
+def expected(prefix, delimiter, after=""):
+    """Say what S3 gives, the simple way."""
+    found = []
+    for key in sorted(KEYS, key=str.encode):
+        if not key.startswith(prefix) or key.encode() <= after.encode():
+            continue
+        at = key.find(delimiter, len(prefix)) if delimiter else -1
+        shown = key if at < 0 else key[: at + len(delimiter)]
+        if shown not in found:
+            found.append(shown)
+    return found
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 1000])
+@pytest.mark.parametrize("version", ["list_objects", "list_objects_v2"])
+def test_pages_of_any_size_give_everything_once(s3, filled, version, size):
+    for prefix, delimiter in itertools.product(
+        ("", "a", "a/", "b/", "é", "none", "c/d"), ("", "/", "b", "//")
+    ):
+        pages = s3.get_paginator(version).paginate(
+            Bucket=filled, Prefix=prefix, Delimiter=delimiter, PaginationConfig={"PageSize": size}
+        )
+        found = []
+        for page in pages:
+            here = [entry["Key"] for entry in page.get("Contents", [])]
+            here += [entry["Prefix"] for entry in page.get("CommonPrefixes", [])]
+            assert len(here) <= size
+            found += sorted(here, key=str.encode)
+        assert found == expected(prefix, delimiter), (prefix, delimiter)
+
+
+def test_beginning_after_a_key(s3, filled):
+    for after in ("", "a", "a/b", "a/", "b", "b/x", "c/zzz", "zzz", " "):
+        for prefix in ("", "a", "b/"):
+            found = keys_of(s3, filled, StartAfter=after, Prefix=prefix)
+            assert found == expected(prefix, "", after), (after, prefix)
+
+
+def test_a_directory_larger_than_a_window(s3, served, bucket, monkeypatch):
+    monkeypatch.setattr(order, "WINDOW_NAMES", 10)
+    monkeypatch.setattr(order, "SMALL_NAMES", 5)
+    names = [f"{number * 7919 % 101:03}" for number in range(57)]
+    for name in names:
+        served.do(served.files.write_file, f"/{bucket}/{name}", b"")
+    pages = s3.get_paginator("list_objects_v2").paginate(
+        Bucket=bucket, PaginationConfig={"PageSize": 4}
+    )
+    found = []
+    for number, page in enumerate(pages):
+        found += [entry["Key"] for entry in page["Contents"]]
+        served.do(served.files.write_file, f"/{bucket}/0-{number}", b"")
+    assert found == sorted(names)
+
+
+def test_what_cannot_be_asked_for(s3, filled):
+    token = {"Bucket": filled, "ContinuationToken": "no!"}
+    assert code_of(s3.list_objects_v2, **token) == "InvalidArgument"
+    assert code_of(s3.list_objects_v2, Bucket="nowhere") == "NoSuchBucket"
+    assert s3.list_objects_v2(Bucket=filled, MaxKeys=0)["KeyCount"] == 0

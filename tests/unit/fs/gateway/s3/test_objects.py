@@ -1,0 +1,211 @@
+"""Objects through boto3, and the same files as a mount has them."""
+
+import hashlib
+from datetime import timedelta
+
+import pytest
+from botocore.exceptions import ClientError
+
+from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, ask
+
+pytestmark = BOTH_LAYOUTS
+
+
+def code_of(function, **arguments):
+    with pytest.raises(ClientError) as caught:
+        function(**arguments)
+    return caught.value.response["Error"]["Code"]
+
+
+def keys_of(s3, bucket, **more):
+    return [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket, **more).get("Contents", [])]
+
+
+@pytest.mark.parametrize("size", [0, 1, 5000, 1 << 20, (3 << 20) + 17])
+def test_what_is_put_is_a_file_and_comes_back(s3, served, bucket, size):
+    body = bytes(range(251)) * (size // 251 + 1)
+    body = body[:size]
+    put = s3.put_object(
+        Bucket=bucket, Key="a/b/c.txt", Body=body, Metadata={"colour": "blue"}, ContentType="text/x"
+    )
+    assert put["ETag"] == f'"{hashlib.md5(body).hexdigest()}"'
+    got = s3.get_object(Bucket=bucket, Key="a/b/c.txt", ChecksumMode="ENABLED")
+    assert got["Body"].read() == body
+    assert (got["ETag"], got["ContentType"], got["Metadata"]) == (
+        put["ETag"], "text/x", {"colour": "blue"}
+    )  # fmt: skip
+    assert got["ChecksumCRC32"] == put["ChecksumCRC32"]
+    assert served.do(served.files.read_file, f"/{bucket}/a/b/c.txt") == body
+
+
+def test_a_file_changed_through_a_mount_changes_its_etag(s3, served, bucket):
+    put = s3.put_object(Bucket=bucket, Key="f", Body=b"old", Metadata={"kept": "yes"})
+    served.do(served.files.write_file, f"/{bucket}/f", b"new")
+    head = s3.head_object(Bucket=bucket, Key="f", ChecksumMode="ENABLED")
+    assert head["ETag"] != put["ETag"]
+    assert "-" in head["ETag"]
+    assert "ChecksumCRC32" not in head
+    assert head["Metadata"] == {"kept": "yes"}
+    assert s3.get_object(Bucket=bucket, Key="f")["Body"].read() == b"new"
+    again = s3.put_object(Bucket=bucket, Key="f", Body=b"old")
+    assert again["ETag"] == put["ETag"]
+
+
+STRANGE = [
+    "a b", "a+b", "a%2Fb", "a%b", "ü/ñ/日本", "🦊🦊", "quote\"'<&>", "a//b", "/a", "a/", "a/./b",
+    "../a", ".", "x" * 300, "long/" + "y" * 1019, "\u0001", ".s3/uploads", "tab\there", "a\\b",
+]  # fmt: skip
+
+
+def test_strange_keys(s3, bucket):
+    for key in STRANGE:
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    for key in STRANGE:
+        assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == key.encode()
+    assert keys_of(s3, bucket) == sorted(STRANGE, key=str.encode)
+    wanted = [{"Key": key} for key in STRANGE if key != "\u0001"]  # no XML can say that one
+    assert not s3.delete_objects(Bucket=bucket, Delete={"Objects": wanted}).get("Errors")
+    s3.delete_object(Bucket=bucket, Key="\u0001")
+    assert keys_of(s3, bucket) == []
+    s3.delete_bucket(Bucket=bucket)
+
+
+def test_a_key_may_be_an_object_and_the_begin_of_others(s3, bucket):
+    keys = ["a", "a/b", "a/b/c", "b/c", "b"]
+    for key in keys:
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    assert keys_of(s3, bucket) == sorted(keys)
+    for key in keys:
+        assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == key.encode()
+        s3.delete_object(Bucket=bucket, Key=key)
+        assert code_of(s3.get_object, Bucket=bucket, Key=key) == "NoSuchKey"
+    s3.delete_bucket(Bucket=bucket)
+
+
+def test_directories_go_with_the_last_key_unless_somebody_made_them(s3, served, bucket):
+    served.do(served.files.make_directories, f"/{bucket}/made")
+    for key in ("made/x", "not/x"):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"")
+    for key in ("made/x", "not/x"):
+        s3.delete_object(Bucket=bucket, Key=key)
+    assert keys_of(s3, bucket) == ["made/"]
+
+
+def test_ranges(s3, bucket):
+    body = bytes(range(256)) * 10_000
+    s3.put_object(Bucket=bucket, Key="r", Body=body)
+
+    def get(text):
+        got = s3.get_object(Bucket=bucket, Key="r", Range=text)
+        return got["ResponseMetadata"]["HTTPStatusCode"], got["Body"].read()
+
+    assert get("bytes=10-19") == (206, body[10:20])
+    assert get("bytes=100-") == (206, body[100:])
+    assert get("bytes=-7") == (206, body[-7:])
+    assert get("bytes=5-99999999") == (206, body[5:])
+    assert get("bytes=9-5") == (200, body)
+    assert code_of(s3.get_object, Bucket=bucket, Key="r", Range="bytes=2560000-") == "InvalidRange"
+
+
+def test_the_rest_of_a_download_is_of_the_same_object(s3, served, bucket):
+    here = {"Bucket": bucket, "Key": "r"}
+    before = s3.put_object(**here, Body=b"before")["ETag"]
+    url = s3.generate_presigned_url("get_object", here)
+    headers = {"Range": "bytes=2-", "If-Range": before}
+    assert ask(url, headers=headers)[:2] == (206, b"fore")
+    modified = ask(url)[2]["last-modified"]
+    assert ask(url, headers={**headers, "If-Range": modified})[:2] == (206, b"fore")
+    s3.put_object(**here, Body=b"after")
+    assert ask(url, headers=headers)[:2] == (200, b"after")
+
+
+def test_a_listing_tells_the_time_that_the_object_tells(s3, bucket):
+    """Else `aws s3 sync --exact-timestamps` would copy it again and again."""
+    here = {"Bucket": bucket, "Key": "t"}
+    s3.put_object(**here, Body=b"")
+    listed = s3.list_objects_v2(Bucket=bucket)["Contents"][0]["LastModified"]
+    assert listed == s3.head_object(**here)["LastModified"]
+
+
+def test_an_object_that_lies_aside_is_met_by_who_replaces_it(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a", Body=b"")
+    here = {"Bucket": bucket, "Key": "a/b"}
+    etag = s3.put_object(**here, Body=b"aside")["ETag"]
+    s3.delete_object(Bucket=bucket, Key="a")
+    assert code_of(s3.put_object, **here, Body=b"x", IfNoneMatch="*") == "PreconditionFailed"
+    s3.put_object(**here, Body=b"next", IfMatch=etag)
+    assert s3.get_object(**here)["Body"].read() == b"next"
+    s3.delete_object(**here)
+    assert keys_of(s3, bucket) == []
+
+
+def test_conditions(s3, bucket):
+    etag = s3.put_object(Bucket=bucket, Key="c", Body=b"1", IfNoneMatch="*")["ETag"]
+    here = {"Bucket": bucket, "Key": "c"}
+    assert code_of(s3.put_object, **here, Body=b"2", IfNoneMatch="*") == "PreconditionFailed"
+    assert code_of(s3.put_object, **here, Body=b"2", IfMatch='"no"') == "PreconditionFailed"
+    assert code_of(s3.put_object, Bucket=bucket, Key="d", Body=b"", IfMatch=etag) == "NoSuchKey"
+    assert code_of(s3.get_object, **here, IfMatch='"no"') == "PreconditionFailed"
+    assert code_of(s3.get_object, **here, IfNoneMatch=etag) == "304"
+    s3.put_object(**here, Body=b"2", IfMatch=etag)
+    assert s3.get_object(**here)["Body"].read() == b"2"
+
+
+@pytest.mark.parametrize("size", [10, 3 << 20])
+def test_copies_take_what_is_known_along(s3, bucket, size):
+    put = s3.put_object(Bucket=bucket, Key="a", Body=b"x" * size, Metadata={"m": "1"})
+    source = {"Bucket": bucket, "Key": "a"}
+    done = s3.copy_object(Bucket=bucket, Key="b/c d", CopySource=source)["CopyObjectResult"]
+    got = s3.get_object(Bucket=bucket, Key="b/c d")
+    assert (got["Body"].read(), got["Metadata"]) == (b"x" * size, {"m": "1"})
+    assert done["ETag"] == got["ETag"] == put["ETag"]
+    assert code_of(s3.copy_object, **source, CopySource=source) == "InvalidRequest"
+    s3.copy_object(**source, CopySource=source, Metadata={"m": "2"}, MetadataDirective="REPLACE")
+    assert s3.head_object(**source)["Metadata"] == {"m": "2"}
+
+
+def test_a_user_gets_what_the_files_modes_give(s3, served, bucket):
+    ann = served.client(ANN)
+    assert code_of(ann.put_object, Bucket=bucket, Key="a", Body=b"") == "AccessDenied"
+    s3.put_object(Bucket=bucket, Key="a", Body=b"for all")
+    assert ann.get_object(Bucket=bucket, Key="a")["Body"].read() == b"for all"
+    ino = served.do(served.files.walk, f"/{bucket}/a").ino
+
+    async def close():
+        await served.files.setattr(ino, mode=0o600)
+
+    served.do(close)
+    assert code_of(ann.get_object, Bucket=bucket, Key="a") == "AccessDenied"
+    assert code_of(ann.create_bucket, Bucket="anns") == "AccessDenied"
+    s3.put_object(Bucket=bucket, Key="b//c", Body=b"")
+    upload = s3.create_multipart_upload(Bucket=bucket, Key="d")["UploadId"]
+    part = {"Bucket": bucket, "Key": "d", "UploadId": upload}
+    for function, arguments in (
+        (ann.delete_object, {"Bucket": bucket, "Key": "b//c"}),
+        (ann.put_object, {"Bucket": bucket, "Key": "b//d", "Body": b""}),
+        (ann.create_multipart_upload, {"Bucket": bucket, "Key": "e"}),
+        (ann.upload_part, {**part, "PartNumber": 1, "Body": b""}),
+        (ann.abort_multipart_upload, part),
+        (ann.delete_object, {"Bucket": bucket, "Key": "a", "VersionId": "null"}),
+    ):
+        assert code_of(function, **arguments) == "AccessDenied", arguments
+    s3.put_object(Bucket=bucket, Key="a", Body=b"still closed")
+    assert code_of(ann.get_object, Bucket=bucket, Key="a") == "AccessDenied"
+
+
+def test_an_object_goes_only_if_it_is_what_was_meant(s3, bucket):
+    here = {"Bucket": bucket, "Key": "a"}
+    old = s3.put_object(**here, Body=b"old")["ETag"]
+    new = s3.put_object(**here, Body=b"newer")["ETag"]
+    changed = s3.head_object(**here)["LastModified"]
+    for wrong in (
+        {"IfMatch": old}, {"IfMatchSize": 3},
+        {"IfMatchLastModifiedTime": changed - timedelta(hours=1)},
+    ):  # fmt: skip
+        assert code_of(s3.delete_object, **here, **wrong) == "PreconditionFailed", wrong
+    ends = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a", "ETag": old}]})
+    assert [end["Code"] for end in ends["Errors"]] == ["PreconditionFailed"]
+    right = {"IfMatch": new, "IfMatchSize": 5, "IfMatchLastModifiedTime": changed}
+    for _ in "once", "and when it is gone":
+        s3.delete_object(**here, **right)
+    assert keys_of(s3, bucket) == []

@@ -1,0 +1,261 @@
+"""Requests that meet at one key: none takes another's object, or misses one that is there."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+import pytest
+import trio
+
+from cfs.core.errors import FsError
+from cfs.fs.gateway.s3.objects import order
+from cfs.fs.gateway.s3.objects.settings import DAY_MS
+from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
+from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gateway.s3.test_settings import next_millisecond, sweep
+from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
+
+pytestmark = BOTH_LAYOUTS
+STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
+"""By which an older version replaces the object."""
+
+
+@contextmanager
+def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
+    """Let another request run to its end right before the gateway's next such operation."""
+    files, others = served.gateway.expiry._files, [other]
+    plain = getattr(files, operation)
+
+    async def late(*arguments: Any, **more: Any) -> Any:
+        if others:
+            await trio.to_thread.run_sync(others.pop())
+        return await plain(*arguments, **more)
+
+    with mock.patch.object(files, operation, late):
+        yield
+    assert not others
+
+
+def body_of(s3: Any, **where: str) -> bytes:
+    return s3.get_object(**where)["Body"].read()
+
+
+@pytest.fixture
+def here(bucket: str) -> dict[str, str]:
+    return {"Bucket": bucket, "Key": "d/k"}
+
+
+@pytest.fixture
+def three(s3: Any, here: dict[str, str]) -> list[str]:
+    """Ids of the versions of an object, whose bytes are their numbers."""
+    keep(s3, here["Bucket"])
+    return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
+
+
+@STEPS_BACK
+def test_the_object_is_there_while_its_newest_version_goes(s3, served, here, three, step) -> None:
+    seen = []
+    with before(served, step, lambda: seen.append(body_of(s3, **here))):
+        s3.delete_object(**here, VersionId=three[2])
+    assert (seen, body_of(s3, **here)) == ([b"2"], b"1")
+
+
+@STEPS_BACK
+def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, three, step):
+    with before(served, step, lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"1"
+    assert len(versions_of(s3, here["Bucket"])) == 2
+
+
+@pytest.mark.parametrize("twice", [False, True])
+def test_the_removal_of_the_only_version_spares_a_new_one(s3, served, here, twice) -> None:
+    keep(s3, here["Bucket"])
+    only, new = s3.put_object(**here, Body=b"old")["VersionId"], []
+
+    def other() -> None:
+        if twice:
+            s3.delete_object(**here, VersionId=only)
+        new.append(s3.put_object(**here, Body=b"new")["VersionId"])
+
+    with before(served, "unlink", other):
+        s3.delete_object(**here, VersionId=only)
+    assert body_of(s3, **here) == b"new"
+    assert versions_of(s3, here["Bucket"]) == [("d/k", new[0], True, False)]
+
+
+def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three) -> None:
+    with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.delete_object(**here, VersionId=three[1])
+    assert versions_of(s3, here["Bucket"]) == [("d/k", three[0], True, False)]
+
+
+@STEPS_BACK
+def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three, step):
+    with before(served, step, lambda: s3.delete_object(**here, VersionId=three[1])):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"0"
+
+
+@STEPS_BACK
+def test_the_removal_of_a_version_spares_the_one_that_replaces_it(s3, served, here, three, step):
+    with before(served, step, lambda: s3.put_object(**here, Body=b"new")):
+        s3.delete_object(**here, VersionId=three[2])
+    assert body_of(s3, **here) == b"new"
+    assert three[2] not in {version for _, version, *_ in versions_of(s3, here["Bucket"])}
+
+
+@pytest.mark.usefixtures("three")
+def test_a_version_that_is_put_during_a_removal_is_kept(s3, served, here) -> None:
+    put = []
+    with before(served, "unlink", lambda: put.append(s3.put_object(**here, Body=b"new"))):
+        s3.delete_object(**here)
+    assert body_of(s3, **here, VersionId=put[0]["VersionId"]) == b"new"
+    assert not keys_of(s3, here["Bucket"])
+
+
+def test_an_object_is_put_though_the_one_to_be_kept_goes_meanwhile(s3, served, here, three) -> None:
+    with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[2])):
+        s3.put_object(**here, Body=b"new")
+    assert body_of(s3, **here) == b"new"
+    assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three) -> None:
+    with before(served, "create_file", lambda: s3.delete_object(**here, VersionId=three[0])):
+        s3.delete_object(**here)
+    assert not keys_of(s3, here["Bucket"])
+    assert body_of(s3, **here, VersionId=three[2]) == b"2"
+
+
+@STEPS_BACK
+def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three, step) -> None:
+    with before(served, step, lambda: s3.delete_object(**here)):
+        s3.delete_object(**here, VersionId=three[2])
+    assert not keys_of(s3, here["Bucket"])
+    assert body_of(s3, **here, VersionId=three[1]) == b"1"
+
+
+def test_a_version_that_went_and_came_back_is_kept_by_a_late_put(s3, served, here, three) -> None:
+    def there_and_back() -> None:
+        s3.delete_object(**here, VersionId=s3.delete_object(**here)["VersionId"])
+
+    with before(served, "rename", there_and_back):
+        s3.put_object(**here, Body=b"new")
+    assert body_of(s3, **here, VersionId=three[2]) == b"2"
+
+
+def test_the_object_is_no_older_version_though_it_was_one(s3, served, here, three) -> None:
+    s3.delete_object(**here, VersionId=three[2])
+    assert [version for _, version, *_ in versions_of(s3, here["Bucket"])] == three[1::-1]
+    rule = {"Prefix": "", "Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
+    s3.put_bucket_lifecycle_configuration(
+        Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
+    )
+    later = mock.Mock(time_ns=lambda: time.time_ns() + 2 * DAY_MS * 10**6)
+    with mock.patch.object(served.gateway.expiry, "_clock", later):
+        served.do(served.gateway.expiry.look)
+    assert versions_of(s3, here["Bucket"]) == [("d/k", three[1], True, False)]
+
+
+@pytest.mark.parametrize(
+    ("operation", "key", "size"),
+    [("mkdir", "d/e/k", 0), ("create_file", "d/short", 0), ("create_unnamed", "d/long", 2 << 20)],
+)
+def test_the_way_to_a_key_is_made_again_when_it_goes(s3, served, here, operation, key, size):
+    s3.put_object(**here)
+    with before(served, operation, lambda: s3.delete_object(**here)):
+        s3.put_object(Bucket=here["Bucket"], Key=key, Body=bytes(size))
+    assert keys_of(s3, here["Bucket"]) == [key]
+
+
+@pytest.mark.parametrize("step", ["mkdir", "setxattr", "rename"])
+def test_two_make_one_directory_and_it_is_no_object(s3, served, bucket, step) -> None:
+    seen = []
+
+    def other() -> None:
+        seen.extend(keys_of(s3, bucket))
+        s3.put_object(Bucket=bucket, Key="d/b")
+
+    with before(served, step, other):
+        s3.put_object(Bucket=bucket, Key="d/a")
+    assert (seen, keys_of(s3, bucket)) == ([], ["d/a", "d/b"])
+    assert served.do(served.files.walk, f"/{bucket}").size == 1
+
+
+def test_a_condition_holds_of_the_object_that_is_removed(s3, served, here) -> None:
+    etag = s3.put_object(**here, Body=b"old")["ETag"]
+    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+        assert code_of(s3.delete_object, **here, IfMatch=etag) == "PreconditionFailed"
+    assert body_of(s3, **here) == b"new"
+
+
+def test_a_removal_spares_an_object_that_is_about_to_come(s3, served, here) -> None:
+    def remove() -> None:
+        s3.delete_object(**here)
+        assert served.do(served.files.walk, f"/{here['Bucket']}/d").size == 1
+
+    s3.put_object(**here)
+    with before(served, "rename", remove):
+        s3.put_object(Bucket=here["Bucket"], Key="d/new")
+    assert keys_of(s3, here["Bucket"]) == ["d/new"]
+
+
+def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> None:
+    s3.put_object(**here, Body=b"old")
+    arrived_ns = next_millisecond()
+    rule = {"Prefix": "", "Status": "Enabled", "Expiration": {"Days": 2}}
+    s3.put_bucket_lifecycle_configuration(
+        Bucket=here["Bucket"], LifecycleConfiguration={"Rules": [rule]}
+    )
+    with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
+        sweep(served, arrived_ns, days=2)
+    assert body_of(s3, **here) == b"new"
+
+
+def test_many_remove_all_versions_but_the_first_at_once(s3, bucket) -> None:
+    keep(s3, bucket)
+    made = [
+        {"Key": key, "VersionId": s3.put_object(Bucket=bucket, Key=key, Body=b"")["VersionId"]}
+        for _ in range(5)
+        for key in "abc"
+    ]
+    with ThreadPoolExecutor(4) as pool:
+        answers = pool.map(
+            lambda gone: s3.delete_objects(Bucket=bucket, Delete={"Objects": gone}),
+            [made[3:], made[:2:-1]] * 2,
+        )
+    assert [answer.get("Errors") for answer in answers] == [None] * 4
+    assert versions_of(s3, bucket) == [(*one.values(), True, False) for one in made[:3]]
+
+
+@pytest.mark.parametrize("operation", ["find_xattr", "open"])
+@pytest.mark.parametrize("copies", [False, True])
+def test_an_object_that_is_replaced_is_never_absent(s3, served, here, operation, copies) -> None:
+    def replace() -> None:
+        s3.put_object(**here, Body=b"new")
+        raise FsError(errno.ENOENT)  # as the shard says once the old one is reclaimed
+
+    s3.put_object(**here, Body=b"old")
+    with before(served, operation, replace):
+        if copies:
+            s3.copy_object(Bucket=here["Bucket"], Key="copy", CopySource=here)
+        assert body_of(s3, Bucket=here["Bucket"], Key="copy" if copies else "d/k") == b"new"
+
+
+def test_a_listing_goes_on_behind_a_directory_that_went(s3, bucket, monkeypatch) -> None:
+    monkeypatch.setattr(order, "SMALL_NAMES", 0)  # its names are kept between pages
+    for key in ("a", "b", "c/k", "d/k", "e"):
+        s3.put_object(Bucket=bucket, Key=key)
+    token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
+    s3.delete_object(Bucket=bucket, Key="c/k")
+    s3.delete_object(Bucket=bucket, Key="d/k")
+    s3.put_object(Bucket=bucket, Key="d", Body=b"no directory")
+    rest = s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]
+    assert [one["Key"] for one in rest if one["Key"] != "d"] == ["b", "e"]

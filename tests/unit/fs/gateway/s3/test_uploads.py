@@ -1,0 +1,212 @@
+"""Uploads in parts: joined whole, in order, once; nothing of them is left."""
+
+import base64
+import hashlib
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+from boto3.s3.transfer import TransferConfig
+from botocore.exceptions import ClientError
+
+from cfs.fs.gateway.s3.objects import uploads
+from cfs.fs.gateway.s3.protocol import checksum_join, digests, responses
+from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, Served
+from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+
+pytestmark = [BOTH_LAYOUTS, pytest.mark.usefixtures("served")]
+MIB = 1 << 20
+BODIES = [b"a" * 5 * MIB, b"b" * (5 * MIB + 1), b"c" * 100]
+
+
+def begin(s3, bucket, key="whole", **more):
+    upload = s3.create_multipart_upload(Bucket=bucket, Key=key, **more)["UploadId"]
+    return {"Bucket": bucket, "Key": key, "UploadId": upload}
+
+
+def send(s3, upload, bodies=BODIES, **more):
+    parts = []
+    for number, body in enumerate(bodies, 1):
+        sent = s3.upload_part(**upload, PartNumber=number, Body=body, **more)
+        parts.append({"PartNumber": number, "ETag": sent["ETag"]})
+    return parts
+
+
+def complete(s3, upload, parts, **more):
+    return s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **more)
+
+
+def test_a_slow_join_keeps_its_client_waiting(
+    served: Served, bucket: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    s3, hasty = served.client(), served.client(read_timeout=1)
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    first, second = begin(s3, bucket), begin(s3, bucket)
+    parts = send(s3, first, [b"one"]), send(s3, second, [b"two"])
+    copy_span = uploads.copy_span
+
+    async def slowly(*arguments):
+        await trio.sleep(1.5)
+        await copy_span(*arguments)
+
+    monkeypatch.setattr(uploads, "copy_span", slowly)
+    monkeypatch.setattr(uploads, "QUICK_PARTS_MAX", 0)
+    monkeypatch.setattr(responses, "BLANK_S", 0.05)
+    done = complete(hasty, first, parts[0])
+    with pytest.raises(ClientError, match="PreconditionFailed"):
+        complete(s3, second, parts[1], IfNoneMatch="*")
+    got = s3.get_object(Bucket=bucket, Key="whole")
+    assert (got["Body"].read(), got["ETag"]) == (b"one", done["ETag"])
+    assert got["VersionId"] == done["VersionId"]
+
+
+def test_parts_become_one_object(s3, served, bucket):
+    upload = begin(s3, bucket, "d/whole", Metadata={"m": "1"}, ContentType="text/x")
+    parts = send(s3, upload)
+    assert keys_of(s3, bucket) == []
+    assert [u["Key"] for u in s3.list_multipart_uploads(Bucket=bucket)["Uploads"]] == ["d/whole"]
+    listed = s3.list_parts(**upload)["Parts"]
+    assert [(p["PartNumber"], p["Size"]) for p in listed] == [
+        (number, len(body)) for number, body in enumerate(BODIES, 1)
+    ]
+    done = complete(s3, upload, parts)
+    etags = b"".join(hashlib.md5(body).digest() for body in BODIES)
+    assert done["ETag"] == f'"{hashlib.md5(etags).hexdigest()}-3"'
+    got = s3.get_object(Bucket=bucket, Key="d/whole")
+    assert got["Body"].read() == b"".join(BODIES)
+    assert (got["ETag"], got["Metadata"], got["ContentType"]) == (
+        done["ETag"], {"m": "1"}, "text/x"
+    )  # fmt: skip
+    second = s3.get_object(Bucket=bucket, Key="d/whole", PartNumber=2)
+    assert (second["PartsCount"], second["Body"].read()) == (3, BODIES[1])
+    assert complete(s3, upload, parts)["ETag"] == done["ETag"]  # the answer was lost
+    names = served.do(served.files.list_directory, f"/{bucket}")
+    assert [entry.name for entry in names] == [b"d"]
+
+
+def test_parts_that_do_not_fit_are_refused(s3, bucket):
+    upload = begin(s3, bucket)
+    one, two, three = parts = send(s3, upload)
+    for wanted, code in (
+        ([two, one], "InvalidPartOrder"),
+        ([one, {"PartNumber": 9, "ETag": '"x"'}], "InvalidPart"),
+        ([{**one, "ETag": three["ETag"]}], "InvalidPart"),
+        ([one, three, {**two, "PartNumber": 4}], "InvalidPart"),
+    ):
+        assert code_of(complete, s3=s3, upload=upload, parts=wanted) == code
+    small = begin(s3, bucket, "small")
+    few = send(s3, small, [b"1", b"2"])
+    assert code_of(complete, s3=s3, upload=small, parts=few) == "EntityTooSmall"
+    s3.abort_multipart_upload(**small)
+    assert code_of(s3.abort_multipart_upload, **small) == "NoSuchUpload"
+    send(s3, upload, [b"new" * 2 * MIB])
+    assert code_of(complete, s3=s3, upload=upload, parts=parts) == "InvalidPart"
+    complete(s3, upload, [parts[1]])
+    assert s3.get_object(Bucket=bucket, Key="whole")["Body"].read() == BODIES[1]
+
+
+def test_checksums_of_parts_are_joined(s3, bucket):
+    upload = begin(s3, bucket, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
+    parts = send(s3, upload, ChecksumAlgorithm="CRC32")
+    whole = base64.b64encode(zlib.crc32(b"".join(BODIES)).to_bytes(4, "big")).decode()
+    assert code_of(
+        complete, s3=s3, upload=upload, parts=parts, ChecksumCRC32="AAAAAA==",
+        ChecksumType="FULL_OBJECT",
+    ) == "BadDigest"  # fmt: skip
+    done = complete(s3, upload, parts, ChecksumCRC32=whole, ChecksumType="FULL_OBJECT")
+    assert done["ChecksumCRC32"] == whole
+
+
+def test_each_part_of_an_object_has_its_checksum(s3, bucket) -> None:
+    upload = begin(s3, bucket, ChecksumAlgorithm="SHA256")
+    complete(s3, upload, send(s3, upload, ChecksumAlgorithm="SHA256"))
+    sums = [base64.b64encode(hashlib.sha256(body).digest()).decode() for body in BODIES]
+    s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/whole")
+    for here in ({"Bucket": bucket, "Key": key} for key in ("whole", "copy")):
+        parts = s3.get_object_attributes(**here, ObjectAttributes=["ObjectParts"])["ObjectParts"]
+        assert [part["ChecksumSHA256"] for part in parts["Parts"]] == sums
+        second = s3.get_object(**here, PartNumber=2, ChecksumMode="ENABLED")
+        assert (second["ChecksumSHA256"], second["Body"].read()) == (sums[1], BODIES[1])
+        some = s3.head_object(**here, Range="bytes=0-9", ChecksumMode="ENABLED")
+        assert "ChecksumSHA256" not in some
+
+
+@pytest.mark.parametrize("name", sorted(checksum_join.JOINED))
+def test_a_sum_follows_from_those_of_the_parts(name):
+    def of(data):
+        digest = digests.make(name)
+        digest.update(data)
+        return digest.digest()
+
+    parts = [bytes([7 * length % 251]) * length for length in (5, 0, 1, 99_999)]
+    assert checksum_join.joined(name, [(of(p), len(p)) for p in parts]) == of(b"".join(parts))
+
+
+def test_parts_copied_from_objects(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="source", Body=b"".join(BODIES))
+    upload = begin(s3, bucket)
+    source = {"Bucket": bucket, "Key": "source"}
+    parts = []
+    for number, span in enumerate(("bytes=0-5242879", "bytes=3-12"), 1):
+        sent = s3.upload_part_copy(
+            **upload, PartNumber=number, CopySource=source, CopySourceRange=span
+        )
+        parts.append({"PartNumber": number, "ETag": sent["CopyPartResult"]["ETag"]})
+    for wrong in ("0-2", "bytes=0", "bytes=4-2", "bytes=0-", "bytes=0-2,3-5", "bytes=0-99999999"):
+        code = code_of(
+            s3.upload_part_copy, **upload, PartNumber=3, CopySource=source, CopySourceRange=wrong
+        )
+        assert code == ("InvalidRange" if wrong.endswith("9") else "InvalidArgument"), wrong
+    complete(s3, upload, parts)
+    assert s3.get_object(Bucket=bucket, Key="whole")["Body"].read() == BODIES[0] + b"a" * 10
+    told = s3.get_object_attributes(
+        Bucket=bucket, Key="whole", ObjectAttributes=["ObjectParts"], PartNumberMarker=1, MaxParts=9
+    )["ObjectParts"]
+    assert (told["TotalPartsCount"], told["IsTruncated"]) == (2, False)
+    assert told["Parts"] == [{"PartNumber": 2, "Size": 10}]
+
+
+def test_the_sdk_sends_a_large_file_in_parts(s3, bucket, tmp_path):
+    body = bytes(range(256)) * (80 << 10)
+    (tmp_path / "file").write_bytes(body)
+    config = TransferConfig(multipart_threshold=5 * MIB, multipart_chunksize=6 * MIB)
+    s3.upload_file(str(tmp_path / "file"), bucket, "large", Config=config)
+    s3.download_file(bucket, "large", str(tmp_path / "back"), Config=config)
+    assert (tmp_path / "back").read_bytes() == body
+
+
+def test_uploads_that_nobody_ended_do_not_keep_a_bucket(s3):
+    s3.create_bucket(Bucket="left-over")
+    uploads = [begin(s3, "left-over", key) for key in ("a", "b/c")]
+    send(s3, uploads[0])
+    s3.put_object(Bucket="left-over", Key="d", Body=b"")
+    assert code_of(s3.delete_bucket, Bucket="left-over") == "BucketNotEmpty"
+    assert len(s3.list_multipart_uploads(Bucket="left-over")["Uploads"]) == 2
+    s3.delete_object(Bucket="left-over", Key="d")
+    s3.delete_bucket(Bucket="left-over")
+    assert code_of(s3.head_bucket, Bucket="left-over") == "404"
+
+
+@pytest.mark.parametrize("size", [1, 2, 3])
+def test_uploads_by_pages_and_folded(s3, bucket, size):
+    for key in ("a/1", "a/2", "b", "c/1", "d"):
+        begin(s3, bucket, key)
+    pages = s3.get_paginator("list_multipart_uploads").paginate(
+        Bucket=bucket, Delimiter="/", PaginationConfig={"PageSize": size}
+    )
+    found = []
+    for page in pages:
+        found += [one["Prefix"] for one in page.get("CommonPrefixes", [])]
+        found += [one["Key"] for one in page.get("Uploads", [])]
+    assert sorted(found) == ["a/", "b", "c/", "d"]
+
+
+def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
+    for _ in range(5):
+        upload = begin(s3, bucket)
+        parts = send(s3, upload, BODIES[:1] * 3)
+        clients = [served.client() for _ in range(3)]
+        with ThreadPoolExecutor(3) as pool:
+            done = list(pool.map(complete, clients, [upload] * 3, [parts] * 3))
+        assert len({one["ETag"] for one in done}) == 1

@@ -1,0 +1,62 @@
+"""Mounts of users other than root, as Debian has it: `fusermount3` decides what they may."""
+
+import errno
+import os
+import stat
+
+import pytest
+
+from cfs.core.errors import Refused
+from cfs.fs.gateway.fuse import attachment
+from cfs.fs.gateway.fuse.attachment import MountOptions, detach, others_allowed
+from cfs.fs.gateway.fuse.kernel import mountpoint
+
+FUSERMOUNT = """#!/usr/bin/python3
+import os, socket, sys
+options = sys.argv[sys.argv.index("-o") + 1].split(",") if "-o" in sys.argv else []
+if "-u" in sys.argv:
+    sys.exit("fusermount3: failed to unmount %s: Device or resource busy" % sys.argv[-1])
+if "allow_other" in options:
+    sys.exit("fusermount3: option allow_other only allowed if 'user_allow_other' is set")
+with socket.socket(fileno=int(os.environ["_FUSE_COMMFD"])) as end:
+    socket.send_fds(end, [b"x"], [os.open("/dev/null", os.O_RDWR)])
+"""
+
+
+@pytest.fixture
+def user(tmp_path, monkeypatch):
+    """Be somebody for whom a program in place of `fusermount3` mounts; give fuse.conf."""
+    program = tmp_path / "fusermount3"
+    program.write_text(FUSERMOUNT)
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(attachment, "FUSE_CONF", tmp_path / "fuse.conf")
+    return tmp_path / "fuse.conf"
+
+
+@pytest.mark.parametrize(
+    ("text", "allowed"),
+    [
+        (None, False), ("", False), ("# user_allow_other\n", False), ("user_allow_other\n", True),
+        ("mount_max = 9\n  user_allow_other # yes", True), ("user_allow_others\n", False),
+    ],
+)  # fmt: skip
+def test_a_user_mounts_for_others_only_where_that_is_allowed(user, text, allowed):
+    if text is not None:
+        user.write_text(text)
+    assert others_allowed() is allowed
+
+
+def test_a_user_without_privileges_mounts_for_himself(user, tmp_path):
+    with pytest.raises(Refused, match="user_allow_other"):
+        mountpoint.attach(str(tmp_path), MountOptions())
+    mounted = mountpoint.attach(str(tmp_path), MountOptions(allow_other=others_allowed()))
+    assert stat.S_ISCHR(os.fstat(mounted.device).st_mode)
+    mounted.leave()
+
+
+def test_a_busy_mount_is_told_apart_from_others_for_users_too(user, tmp_path):
+    with pytest.raises(OSError, match="busy") as refused:
+        detach(str(tmp_path))
+    assert refused.value.errno == errno.EBUSY

@@ -1,0 +1,94 @@
+"""Certificates for programs from outside change while the service runs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+from cfs.core.api.root import MakeWebCertificate, WebCertificate
+from cfs.core.errors import Malformed, Refused, Unavailable
+from cfs.fs.gateway.https import RENEW_S, ClusterCertificate, FileCertificate
+from cfs.net.certificates import Authority, make_request, new_key, subject_of
+
+NOW_S = 1_800_000_000
+AUTHORITY = Authority.create(b"c" * 16, now_s=NOW_S)
+
+
+def write(path: Path, name: str) -> None:
+    key = new_key()
+    made = AUTHORITY.issue_web(make_request(key), names=[name], now_s=NOW_S)
+    path.with_suffix(".new").write_bytes(key + made)
+    path.with_suffix(".new").rename(path)
+
+
+def test_a_file_is_read_again_when_it_changes(tmp_path: Path) -> None:
+    file = tmp_path / "a.pem"
+    write(file, "one.example")
+    certificate = FileCertificate(file, None)
+    first = certificate.context()
+    assert certificate.context() is first
+    write(file, "two.example")
+    second = certificate.context()
+    assert second is not first
+    file.write_text("half of a certificate")
+    assert certificate.context() is second
+    file.unlink()
+    assert certificate.context() is second
+    write(file, "three.example")
+    assert certificate.context() is not second
+    with pytest.raises(Malformed, match="gives no certificate with its key"):
+        FileCertificate(Path(shutil.copy(os.devnull, tmp_path / "empty")), None)
+
+
+def test_a_certificate_for_https_makes_nobody_a_member() -> None:
+    made = AUTHORITY.issue_web(make_request(new_key()), names=["a.example", "::1"], now_s=NOW_S)
+    with pytest.raises(Refused, match="names no member"):
+        subject_of(made)
+    for names in ([], ["a b"], ["cfs://x/meta/m1"], ["a"] * 65):
+        with pytest.raises(Malformed):
+            AUTHORITY.issue_web(make_request(new_key()), names=names, now_s=NOW_S)
+
+
+class Clock:
+    def time_ns(self) -> int:
+        return int(trio.current_time() * 1e9)
+
+
+def test_the_cluster_renews_in_time_and_when_its_authority_changes() -> None:
+    made_at: list[float] = []
+    authority = 1
+    reachable = True
+
+    async def ask(request: MakeWebCertificate) -> WebCertificate:
+        if not reachable:
+            raise Unavailable("no root leader")
+        made_at.append(trio.current_time())
+        made = AUTHORITY.issue_web(request.csr, names=request.names, now_s=NOW_S)
+        return WebCertificate(certificate=made)
+
+    async def main() -> None:
+        nonlocal authority, reachable
+        certificate = ClusterCertificate(["a.example"], ask, lambda: authority, Clock())
+        async with trio.open_nursery() as nursery:
+            await nursery.start(certificate.run)
+            first = certificate.context()
+            await trio.sleep(RENEW_S - 1)
+            assert certificate.context() is first
+            reachable = False
+            await trio.sleep(3600)
+            assert certificate.context() is first
+            reachable = True
+            await trio.sleep(120)
+            assert len(made_at) == 2
+            authority = 2
+            await trio.sleep(120)
+            assert len(made_at) == 3
+            assert certificate.context() is not first
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

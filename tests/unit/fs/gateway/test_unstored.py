@@ -1,0 +1,71 @@
+"""What a command hears of a client that has not stored everything."""
+
+import math
+import os
+from pathlib import Path
+
+import msgspec
+import trio
+import trio.testing
+
+from cfs.cli.commands.umount import described
+from cfs.core.errors import DeadlineExceeded
+from cfs.fs.gateway.unstored import GIVE_UP, TELL, Desk, Unstored, ask
+from tests.unit.fs.client.world import World, run
+
+
+async def asked(directory: Path, order: bytes = TELL) -> Unstored | None:
+    """Ask as a command does, in a thread: the scenario's time stands still for it."""
+    clock = trio.lowlevel.current_clock()
+    assert isinstance(clock, trio.testing.MockClock)
+    clock.autojump_threshold = math.inf
+    try:
+        return await trio.to_thread.run_sync(ask, directory, order)
+    finally:
+        clock.autojump_threshold = 0
+
+
+def test_files_are_named_with_what_they_lack(tmp_path):
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        directory = await files.mkdir(1, "Größe".encode(), 0o755)
+        opened = [
+            (await files.create_file(directory.ino, name, 0o644, os.O_RDWR))[0]
+            for name in (b"lat\xe9n", b"b")
+        ]
+        for fh in opened:
+            await files.write(fh, 0, b"stored")
+        await files.sync()
+        assert (await files.walk("/Größe/b")).size == 6
+        await files.readdir(await files.opendir(directory.ino), 0)
+        world.lead(None)
+        await files.write(opened[0], 0, bytes(5))
+        await files.write(opened[1], 0, bytes(3000))
+        given_up = trio.Event()
+
+        async def probe() -> None:
+            if world.shared.leader is None:
+                raise DeadlineExceeded("no leader", refused=True)
+
+        desk = Desk(tmp_path, files.client, 1, probe=probe, give_up=given_up.set)
+        await world.nursery.start(desk.run)
+        for order in (TELL, GIVE_UP):
+            said = await asked(tmp_path, order)
+            assert said == Unstored(
+                size=3005, files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()), count=2,
+                changes=said.changes, cause="no leader", refused=True,
+            )  # fmt: skip
+            assert given_up.is_set() is (order == GIVE_UP)
+        text = described(said, Path("/mnt"))
+        assert text.startswith("2.935 KiB of 2 files (/mnt/Größe/lat\udce9n, /mnt/Größe/b)")
+        world.lead(2)
+        await files.sync()
+        assert not await asked(tmp_path)
+
+    run(scenario)
+
+
+def test_a_daemon_that_does_not_answer_is_no_error(tmp_path):
+    assert ask(tmp_path) is None
+    assert ask(tmp_path / "missing") is None
+    assert not msgspec.msgpack.decode(msgspec.msgpack.encode({}), type=Unstored)

@@ -1,0 +1,441 @@
+"""Failback merges what cannot mix, sets the rest aside, and keeps the promoted site's work."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import stat
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+from cfs.core.api.annex import ANNEX_LEVEL
+from cfs.core.api.protection import PROTECTION_LEVEL, Protection
+from cfs.core.errors import FsError, Refused, Unavailable
+from cfs.core.meta import acl
+from cfs.fs.client.annexes import NOTES
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import identity
+from cfs.fs.root.sites import merging
+from cfs.fs.root.sites.differences import ANNEX_PART, Tree
+from cfs.fs.root.sites.merge_plan import Options
+from tests.system.cluster import full
+from tests.unit.fs.root.sites.diverged import (
+    CHANGES,
+    MARK,
+    SNAPSHOTS,
+    Edits,
+    Interrupted,
+    People,
+    Sites,
+    bytes_of,
+    contents,
+    edit,
+    with_sites,
+)
+
+ASIDE = f"/.cfs-failback/{MARK}/tree"
+ANN, BOB = 1001, 1002
+
+
+def files(*paths: str) -> Edits:
+    return dict.fromkeys(paths, "common")
+
+
+def after(tree: Edits, *edits: Edits) -> Edits:
+    for one in edits:
+        tree = tree | one
+    return {path: text for path, text in tree.items() if text is not None}
+
+
+MIXING: dict[str, tuple[Edits, Edits, Edits]] = {
+    "a write-ahead log in the root directory": (
+        files("/app.db", "/app.db-wal"), {"/app.db-wal": "a"},
+        {"/app.db": "b", "/app.db-wal": None},
+    ),
+    "a hot journal": (files("/db"), {"/db-journal": "a"}, {"/db": "b"}),
+    "a git work tree": (
+        files("/r/.git/index", "/r/src/x", "/r/doc/y"), {"/r/src/x": "a"}, {"/r/doc/y": "b"},
+    ),
+    "a bare repository that was repacked": (
+        files("/r/HEAD", "/r/objects/aa/1", "/r/refs/heads/main"),
+        {"/r/objects/aa/1": None, "/r/objects/pack/p": "a"}, {"/r/refs/heads/topic": "b"},
+    ),
+    "PostgreSQL in the root directory": (
+        files("/PG_VERSION", "/base/1/2", "/pg_xact/0"), {"/base/1/2": "a"}, {"/pg_xact/0": "b"},
+    ),
+    "a Delta table": (
+        files("/t/_delta_log/0.json", "/t/day=1/p"), {"/t/day=1/p": None},
+        {"/t/_delta_log/1.json": "b"},
+    ),
+    "an unknown program": (
+        files("/x/y/data/1", "/x/y/index/1"), {"/x/y/data/2": "a"}, {"/x/y/index/1": "b"},
+    ),
+    "an unknown program in the root directory": (
+        files("/catalog", "/first"),
+        {"/catalog": "a", "/first": None, "/000002.log": "a"}, {"/catalog": "b"},
+    ),
+    "a program that both sites began": ({}, {"/new/one": "a"}, {"/new/two": "b"}),
+    "a file that one site removed": (files("/f"), {"/f": "a"}, {"/f": None}),
+}  # fmt: skip
+"""The common tree, the old primary's changes and the promoted site's changes."""
+
+
+@pytest.mark.parametrize("case", MIXING)
+def test_changes_that_could_mix_are_set_aside_and_can_be_applied(case: str) -> None:
+    common, at_a, at_b = MIXING[case]
+
+    async def story(sites: Sites) -> None:
+        await sites.diverge(common)
+        await edit(sites.b, at_b)
+        await trio.sleep(60)  # the later change does not win
+        await edit(sites.a, at_a)
+        listed = await sites.merge()
+        assert await contents(sites.b) == after(common, at_b)
+        assert set(listed) == {path.encode() for path in at_a}
+        for path, text in at_a.items():
+            beside = (await sites.b.read_file(listed[path.encode()].beside)).decode()
+            assert beside == text if text else "removed" in beside
+        for name, edits in ((SNAPSHOTS.old_primary, at_a), (SNAPSHOTS.promoted, at_b)):
+            assert await contents(sites.b, f"/.snapshots/{name}") == after(common, edits)
+        assert await sites.apply(b"", whole=True) == set(listed)
+        assert await contents(sites.b) == after(common, at_a)
+
+    with_sites(story)
+
+
+@pytest.mark.parametrize(
+    ("top", "owners", "more", "options", "merged"),
+    [
+        ("", (0, 0), {}, Options(), True),
+        ("/home", (0, 0), {}, Options(), True),
+        ("/srv/people", (ANN, BOB), {}, Options(), True),
+        ("/projects", (0, 0), {}, Options(independent=frozenset({b"/projects"})), True),
+        ("/projects", (0, 0), {}, Options(), False),
+        ("/srv/shop", (33, 999), {}, Options(), False),
+        ("/table", (ANN, BOB), {"/table/manifest": "b"}, Options(), False),
+        ("/home", (ANN, BOB), {"/home/.git/HEAD": "b"}, Options(), False),
+        ("", (ANN, BOB), {}, Options(merge=False), False),
+    ],
+)
+def test_sibling_directories_merge_only_with_evidence_that_they_are_unrelated(
+    top: str, owners: tuple[int, int], more: Edits, options: Options, *, merged: bool
+) -> None:
+    common = files(f"{top}/one/old", f"{top}/one/kept", f"{top}/two/kept")
+    at_a: Edits = {f"{top}/one/old": None, f"{top}/one/kept": "a", f"{top}/one/sub/new": "a"}
+    at_b: Edits = {f"{top}/two/kept": "b", **more}
+
+    async def story(sites: Sites) -> None:
+        await edit(sites.first, common)
+        for name, uid in zip(("one", "two"), owners, strict=True):
+            await sites.first.setattr((await sites.first.walk(f"{top}/{name}")).ino, uid=uid)
+        await sites.diverge()
+        await edit(sites.a, at_a)
+        await edit(sites.b, at_b)
+        plan = await sites.merging(sites.b).plan(options)
+        assert [not unit.reason for unit in plan.units] == [merged]
+        assert len(await sites.merge(options)) == (0 if merged else len(at_a))
+        assert await contents(sites.b) == after(common, at_b, at_a if merged else {})
+
+    with_sites(story)
+
+
+def test_renames_and_links_tie_directories_together() -> None:
+    common = files("/f", "/d/old", "/data/x", "/logs/1", "/from/moved", "/to/other")
+
+    async def story(sites: Sites) -> None:
+        await edit(sites.first, common)
+        await sites.first.symlink((await sites.first.walk("/data")).ino, b"log", b"/mnt/cfs/logs")
+        await sites.diverge()
+        a, b = sites.a, sites.b
+        moved = (await a.walk("/from/moved")).ino
+        await a.rename(1, b"f", 1, b"g")
+        await a.rename(1, b"d", 1, b"e")
+        await a.rename((await a.walk("/from")).ino, b"moved", (await a.walk("/to")).ino, b"moved")
+        await edit(a, {"/logs/2": "a"})
+        at_b: Edits = {"/f": "b", "/d/new": "b", "/data/x": "b"}
+        await edit(b, at_b)
+        listed = await sites.merge()
+        assert set(listed) == {b"/f", b"/g", b"/d", b"/e/old", b"/logs/2"}
+        assert await contents(b) == after(common, at_b, {"/from/moved": None}, files("/to/moved"))
+        assert (await b.walk("/to/moved")).ino == moved
+        assert await sites.merge() == listed
+
+    with_sites(story)
+
+
+@pytest.mark.parametrize("merge", [True, False])
+def test_copies_keep_permissions_holes_and_links_and_equal_files_are_no_conflict(
+    *, merge: bool
+) -> None:
+    inherited = acl.Acl(owner=7, group=5, other=0, mask=7, users=((BOB, 7),))
+
+    async def story(sites: Sites) -> None:
+        directory = await sites.first.mkdir(1, b"d", 0o750, uid=ANN)
+        await sites.first.setxattr(directory.ino, acl.DEFAULT, acl.to_xattr(inherited))
+        await sites.diverge()
+        a, b = sites.a, sites.b
+        made = await a.write_file("/d/f", b"head")
+        handle = await a.open(made.ino, os.O_WRONLY)
+        await a.write(handle, 32 << 20, b"middle")
+        await a.release(handle)
+        await a.removexattr(made.ino, acl.ACCESS)
+        await a.setxattr(made.ino, b"user.colour", b"blue")
+        await a.setattr(made.ino, size=64 << 20, uid=ANN, gid=BOB)
+        await a.setattr(made.ino, mode=0o4750)
+        await a.link(made.ino, directory.ino, b"again")
+        await edit(a, {"/same": "equal"})
+        await trio.sleep(5)
+        await edit(b, {"/same": "equal"})
+        listed = await sites.merge(Options(merge=merge))
+        assert set(listed) == (set() if merge else {b"/d/f", b"/d/again"})
+        top = "" if merge else ASIDE
+        for path in ("/d", "/d/f"):
+            original, copy = await a.walk(path), await b.walk(top + path)
+            assert await Tree(b).permissions(copy) == await Tree(a).permissions(original)
+        assert (copy.size, copy.mtime_ns, copy.nlink) == (64 << 20, original.mtime_ns, 2)
+        assert copy.allocated < 1 << 20
+        assert (await b.walk(f"{top}/d/again")).ino == copy.ino
+        assert await b.read_file(f"{top}/d/f") == await a.read_file("/d/f")
+
+    with_sites(story)
+
+
+def test_a_database_is_applied_together_with_its_log_and_nothing_else() -> None:
+    async def story(sites: Sites) -> None:
+        await sites.diverge(files("/d/app.db", "/d/other"))
+        await edit(sites.a, {"/d/app.db-wal": "a"})
+        await edit(sites.b, {"/d/app.db": "b", "/d/app.db-shm": "b", "/d/other": "b"})
+        await sites.merge()
+        assert await contents(sites.b, ASIDE) == {"/d/app.db": "common", "/d/app.db-wal": "a"}
+        holder = await sites.right.client("program")
+        ino = (await holder.walk("/d/app.db")).ino
+        await holder.setlk(ino, 7, 0, 0, 0, 1, wait=False)
+        with pytest.raises(Refused, match=r"holds a lock on /d/app\.db"):
+            await sites.apply(b"/d/app.db-wal")
+        await holder.setlk(ino, 7, 0, 0, 2, 1, wait=False)
+        await sites.apply(b"/d/app.db-wal")
+        assert await contents(sites.b) == {
+            "/d/app.db": "common", "/d/app.db-wal": "a", "/d/other": "b"
+        }  # fmt: skip
+
+    with_sites(story)
+
+
+def test_unchanged_parts_of_a_large_tree_are_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merging, "COPIED_ENTRIES_MAX", 3)
+    common = files("/quiet/deep/f", "/d/changed", "/d/sub/f", "/r/.git/HEAD", "/r/x")
+
+    async def story(sites: Sites) -> None:
+        await sites.diverge(common)
+        at_a: Edits = {"/d/changed": "a", "/r/x": "a"}
+        await edit(sites.a, at_a)
+        await edit(sites.b, {"/d/sub/f": "b", "/r/.git/HEAD": "b"})
+        await sites.merge()
+        kept = f"/.snapshots/{SNAPSHOTS.old_primary}"
+        assert stat.S_ISLNK((await sites.b.walk(f"{kept}/quiet", follow=False)).mode)
+        assert await contents(sites.b, ASIDE) == after(at_a, files("/r/.git/HEAD"))
+        await sites.apply(b"/d", whole=True)
+        await sites.apply(b"/r/x")
+        assert await contents(sites.b) == after(common, at_a)
+
+    with_sites(story)
+
+
+class Meddling:
+    """A client that runs `act` before its `at`-th change of anything."""
+
+    def __init__(self, real: Files, at: int, act: Any) -> None:
+        self._real, self.left, self._act = real, at, act
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._real, name)
+        if name not in CHANGES:
+            return found
+
+        async def call(*words: Any, **more: Any) -> Any:
+            self.left -= 1
+            if not self.left:
+                await self._act()
+            return await found(*words, **more)
+
+        return call
+
+
+COMMON = files("/d/one", "/d/two", "/d/gone/f", "/d/quiet")
+AT_A: Edits = {"/d/one": "a", "/d/two": "a", "/d/gone/f": None, "/d/new/f": "a"}
+
+
+@pytest.mark.parametrize("event", ["crash", "/d/quiet", "/d/two", "crash and /d/quiet"])
+def test_a_directory_is_merged_whole_or_not_at_all_whenever_something_happens(event: str) -> None:
+    written = event.removeprefix("crash").removeprefix(" and ")
+    at_b: Edits = {written: "b"} if written else {}
+    outcomes: list[bool | None] = []
+    stride = full(1, 3)
+
+    async def story(sites: Sites) -> None:
+        await sites.diverge(COMMON)
+        await edit(sites.a, AT_A)
+        seen: list[Edits] = []
+
+        async def act() -> None:
+            seen.append(await contents(sites.b))
+            await edit(sites.b, at_b)
+            if event.startswith("crash"):
+                raise Unavailable("the leader is gone")
+
+        here = Meddling(sites.b, stride * len(outcomes) + 1, act)
+        try:
+            listed = await sites.merge(here=here)
+        except Unavailable:
+            listed = await sites.merge()
+        assert await contents(sites.b) == after(
+            COMMON, {} if listed else AT_A, at_b if seen else {}
+        )
+        if seen and written and seen[0].get(written) == "common" and seen[0]["/d/one"] == "common":
+            assert listed
+        for path in listed:
+            assert await sites.b.read_file(listed[path].beside)
+        outcomes.append(bool(listed) if seen else None)
+
+    while None not in outcomes:
+        assert len(outcomes) < 500
+        with_sites(story)
+    assert set(outcomes) == ({None, False, True} if written else {None, False})
+
+
+def test_a_change_that_the_file_system_refuses_sets_its_directory_aside() -> None:
+    async def story(sites: Sites) -> None:
+        await sites.diverge(COMMON)
+        await edit(sites.a, {**AT_A, "/other/f": "a"})
+        b, directory = sites.b, (await sites.b.walk("/d")).ino
+        rename = b.rename
+
+        async def refusing(parent: int, name: bytes, to: int, new: bytes, flags: int = 0) -> None:
+            if (to, new) == (directory, b"two"):
+                raise FsError(errno.EPERM, "the file is immutable")
+            await rename(parent, name, to, new, flags)
+
+        b.rename = refusing  # type: ignore[assignment]
+        listed = await sites.merge()
+        assert set(listed) == {path.encode() for path in AT_A}
+        assert "immutable" in listed[b"/d/one"].reason
+        assert await contents(b) == after(COMMON, {"/other/f": "a"})
+
+    with_sites(story)
+
+
+def test_protected_files_are_not_replaced_and_merged_files_stay_protected() -> None:
+    common = files("/fixed/sub/f", "/log/f", "/late/f")
+
+    async def story(sites: Sites) -> None:
+        await edit(sites.first, common)
+        await protect(sites.first, "/fixed/sub/f", immutable=True)
+        await protect(sites.first, "/log", append_only=True)
+        await sites.diverge()
+        a, b = sites.a, sites.b
+        await protect(a, "/fixed/sub/f", immutable=False)
+        await protect(b, "/late/f", immutable=True)
+        await edit(a, {"/fixed/sub/f": None, "/log/g": "a", "/late/f": "a", "/new/f": "a"})
+        await a.rmdir((await a.walk("/fixed")).ino, b"sub")
+        await protect(a, "/new/f", immutable=True)
+        assert set(await sites.merge()) == {b"/fixed/sub", b"/log/g", b"/late/f"}
+        assert await contents(b) == after(common, {"/new/f": "a"})
+        merged = await b.walk("/new/f")
+        assert (merged.protection, merged.nlink) == (Protection(immutable=True), 1)
+
+    async def protect(client: Files, path: str, **flags: Any) -> None:
+        await client.retention.set_flags((await client.walk(path)).ino, **flags)
+
+    with_sites(story, level=PROTECTION_LEVEL)
+
+
+@pytest.mark.parametrize("merge", [True, False])
+@pytest.mark.parametrize("copied", [0, 100])
+def test_the_state_of_s3_gateways_comes_with_its_directory(
+    monkeypatch: pytest.MonkeyPatch, copied: int, *, merge: bool
+) -> None:
+    monkeypatch.setattr(merging, "COPIED_ENTRIES_MAX", copied)
+
+    async def add_version(client: Files, path: str) -> None:
+        client.annexes.privileged = True
+        annex = await client.annexes.make((await client.make_directories(path)).ino)
+        await client.create(annex.ino, b"version", stat.S_IFREG | 0o600)
+
+    async def story(sites: Sites) -> None:
+        await edit(sites.first, files("/bucket/old/f"))
+        await add_version(sites.first, "/bucket/old")
+        await sites.diverge()
+        a, b = sites.a, sites.b
+        await add_version(a, "/bucket")
+        await add_version(a, "/bucket/new")
+        await edit(a, {"/bucket/old/f": "a"})
+        attr = await a.walk("/bucket/old/f")
+        notes = {"ino": attr.ino, "version": attr.data_version}
+        await a.setxattr(attr.ino, NOTES, json.dumps(notes).encode())
+        await a.sync()
+        listed = await sites.merge(Options(merge=merge))
+        assert len(listed) == (0 if merge else 4)
+        for entry in listed.values():
+            assert await b.read_file(entry.beside)
+        if not merge:
+            await sites.apply(b"/bucket", whole=True)
+        for path in (b"/bucket", b"/bucket/old", b"/bucket/new"):
+            assert await Tree(b).find(path + b"/" + ANNEX_PART + b"/version")
+        attr = await b.walk("/bucket/old/f")
+        notes = json.loads(await b.getxattr(attr.ino, NOTES))
+        assert (identity(notes["ino"]), notes["version"]) == (identity(attr.ino), attr.data_version)
+
+    with_sites(story, level=ANNEX_LEVEL)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_whatever_both_did_no_bytes_are_lost(seed: int) -> None:
+    chance = random.Random(seed)
+    at_a, at_b, busy = ((12, 0, 0.0), (0, 12, 0.0), (12, 12, 0.0), (12, 12, 0.05))[seed % 4]
+    fails = chance.choice((0.0, 0.01))
+
+    async def story(sites: Sites) -> None:
+        first = People(sites.first, "first", chance)
+        for _ in range(25):
+            await first.act()
+        await sites.diverge()
+        a, b = People(sites.a, "a", chance), People(sites.b, "b", chance)
+        then = await b.whole()
+        for people, count in ((a, at_a), (b, at_b)):
+            for _ in range(count):
+                await trio.sleep(0.1)
+                await people.act()
+            await people.files.sync()
+        there, before = await a.whole(), await b.whole()
+        here = Interrupted(b, chance, busy, fails)
+        for _ in range(300):
+            with suppress(Unavailable):
+                conflicts = await sites.merge(here=here)
+                break
+        merged = await b.whole()
+        if not at_b:
+            assert merged == there
+            assert not conflicts
+        if not at_a:
+            assert merged == before
+            assert not conflicts
+        if not busy:
+            changed = {path for path in before | then if before.get(path) != then.get(path)}
+            assert {path: merged.get(path) for path in changed} == {
+                path: before.get(path) for path in changed
+            }
+        assert bytes_of(before) - bytes_of(then) <= bytes_of(merged) | b.held
+        aside = {await b.files.read_file(entry.beside) for entry in conflicts.values()}
+        assert bytes_of(there) - bytes_of(then) <= bytes_of(merged) | b.held | aside
+        kept = await b.files.walk(f"/.snapshots/{SNAPSHOTS.old_primary}")
+        assert await b.whole(kept.ino) == there
+        if not busy:
+            assert await sites.merge() == conflicts
+            assert await b.whole() == merged
+
+    with_sites(story)

@@ -1,0 +1,183 @@
+"""What a pass brings is not brought again, and nothing is shown that is not whole."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import trio
+import trio.testing
+
+from cfs.core.errors import Corrupt, Unavailable
+from cfs.core.kv import MemoryStore
+from cfs.core.meta import commands as shard_commands
+from cfs.core.meta.results import Shown
+from cfs.core.root.replication import SetReplication, set_replication
+from cfs.fs.meta.state.exporter import IDLE_S
+from cfs.fs.meta.state.moment import GONE, THERE
+from cfs.fs.meta.state.snapshot import piece_of
+from cfs.fs.root.health.exposure import Observed
+from cfs.fs.root.sites import follower as module
+from cfs.fs.root.sites.follower import Follower, Paused
+
+Answers = dict[tuple[int, int], Any]
+
+
+class Pages:
+    """In the place of `Chunks`: the data of some pages is gone at the other site."""
+
+    gone: frozenset[bytes] = frozenset()
+
+    def __init__(self, _there: object, _uploader: object) -> None:
+        self.lacking: set[bytes] = set()
+        self.records = self.carried = 0
+
+    async def settle(self, records: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        await trio.lowlevel.checkpoint()
+        self.lacking |= {key for key, value in records if value in self.gone}
+        return [(key, value) for key, value in records if key not in self.lacking]
+
+
+class Site:
+    """A site that follows: of its shards there is what was staged."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(module, "Chunks", Pages)
+        self.staged: dict[int, dict[bytes, bytes]] = {}
+        self.asked: list[tuple[int, int]] = []
+        self.breaks = 0
+        """So many answers are lost."""
+        self.state = MemoryStore()
+        self.paused_at: tuple[str, ...] = ()
+        self.follower = Follower(
+            replica=SimpleNamespace(
+                cluster=lambda: SimpleNamespace(shard_count=2), state=self.state
+            ),
+            shards=self, all_shards=None, vault=None, connect=None,
+            data=(None, None, self.ready), worker=SimpleNamespace(last_error=""), invite=None,
+            standing=SimpleNamespace(observed=Observed(), replication=lambda: self),
+            room=lambda: None,
+        )  # type: ignore[arg-type]  # fmt: skip
+
+    async def ready(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown:
+        del timeout_s
+        await trio.lowlevel.checkpoint()
+        if isinstance(command, shard_commands.Unstage) or command.anew:
+            self.staged[group] = {}
+        if isinstance(command, shard_commands.Stage):
+            self.staged[group].update(command.records)
+        return Shown(left=False)
+
+    async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
+        """Bring a moment; of each shard the other site gives a piece, or an error."""
+
+        async def export(group: int, _mark: int, since: int) -> Any:
+            await trio.lowlevel.checkpoint()
+            self.asked.append((group, since))
+            left = [pieces[group - 1]]
+
+            async def give() -> bytes | None:
+                await trio.lowlevel.checkpoint()
+                if self.breaks:
+                    self.breaks -= 1
+                    raise Unavailable("the link is down")
+                piece = left.pop() if left else None
+                if isinstance(piece, Exception):
+                    raise piece
+                return None if piece is None else piece_of(list(piece.items()))
+
+            return SimpleNamespace(whole=since == 0, next=give)
+
+        link: Any = SimpleNamespace(export=export, fragments=None)
+        known: Any = SimpleNamespace(term=1, moment=moment)
+        await self.follower._stage_all(link, SimpleNamespace(number=number), known)  # type: ignore[arg-type]
+
+
+def test_a_shard_that_was_through_brings_only_what_changed_since(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        lost = Corrupt("a node died")
+        with pytest.raises(Corrupt):
+            await site.bring(5, [{b"i1": THERE + b"old", b"i2": THERE + b"two"}, lost])
+        site.breaks = 3  # the link is down for a while
+        await site.bring(6, [{b"i1": THERE + b"new", b"i2": GONE}, {b"i3": THERE + b"three"}])
+        assert site.asked == [(1, 1), (2, 1), (1, 5), (2, 1)]
+        assert site.staged == {1: {b"i1": b"new", b"i2": b""}, 2: {b"i3": b"three"}}
+        await site.bring(7, [{}, {}], moment=6)  # which is shown by now
+        assert site.asked[-2:] == [(1, 6), (2, 6)]
+        assert site.staged == {1: {}, 2: {}}
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_data_that_was_collected_meanwhile_comes_with_the_next_moment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        monkeypatch.setattr(Pages, "gone", frozenset({b"old"}))
+        await site.bring(5, [{b"e1": THERE + b"old"}, {}])
+        assert site.follower._lacking == {0: {b"e1"}, 1: set()}
+        await site.bring(6, [{b"e1": THERE + b"new"}, {}])
+        assert not any(site.follower._lacking.values())
+        assert site.staged[1] == {b"e1": b"new"}
+
+        await site.bring(7, [{b"e1": THERE + b"old"}, {}], moment=6)
+        with pytest.raises(Corrupt, match="a node died"):  # and what is lacking stays so
+            await site.bring(8, [Corrupt("a node died"), {}], moment=6)
+        with pytest.raises(Corrupt, match="cannot be read at the other site"):  # nobody changed it
+            await site.bring(8, [{}, {}], moment=6)
+        assert 0 not in site.follower._staged
+        assert site.follower._unreadable[0] == {b"e1"}  # the next pass brings the rest of it
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_the_rate_limit_holds_across_passes_and_a_pause_ends_the_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        set_replication(site.state, SetReplication(rate=1000))
+        pieces = [{b"i1": THERE + bytes(10_000)}] * 2
+        for number in (5, 6, 7):
+            await site.bring(number, pieces)
+        assert 50 <= trio.current_time() < 52  # the last of six pieces is a burst
+
+        async def pause() -> None:
+            await trio.sleep(3)
+            site.paused_at = ("site-a",)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pause)
+            with pytest.raises(Paused, match="at site-a"):
+                await site.bring(8, pieces)
+        assert trio.current_time() < 56
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_stream_is_kept_open_while_its_data_is_copied() -> None:
+    async def main() -> None:
+        reminded: list[float] = []
+
+        async def keep_open() -> None:
+            reminded.append(trio.current_time())
+            await trio.lowlevel.checkpoint()
+            raise Unavailable("a lost answer does not end the pass")
+
+        stream: Any = SimpleNamespace(keep_open=keep_open)
+        async with module._kept_open(stream):
+            await trio.sleep(3 * IDLE_S)
+        times = [0.0, *reminded, trio.current_time()]
+        assert max(b - a for a, b in itertools.pairwise(times)) < IDLE_S / 2
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
