@@ -1,16 +1,16 @@
-"""Chaos: real processes in network namespaces, faults, and histories that are checked.
+"""Chaos tests: real processes in network namespaces, with faults and checked histories.
 
 python -m tests.chaos --help          (as root)
 
-wires      namespaces, the bridge between them, cut links, rates
-relay      a program that carries a namespace's connections: delays, throttles, breaks them
-machines   machines: a namespace, a disk of their own, processes, mounts; how they fail
-guard      takes away what a run made, also when it was killed
-cluster    a cluster made as an operator makes it, kept running
-journal    histories of many threads
-work       what applications do: register, set, append, rename-swap, lock, bank between files
-bulk       trees of small files, large files: what `tests.soak` does beside
-scenarios  what goes wrong, by name
-run        one run: work while a scenario goes on, heal, check
+wires      network namespaces, their bridge, partitions and rate limits
+relay      a TCP proxy that delays, throttles and resets a namespace's connections
+machines   servers and clients with their own namespace and disk, and their faults
+guard      cleans up after a run, even one that was killed
+cluster    creates a cluster with the operator's commands and supervises it
+journal    a thread-safe operation history
+work       workloads: register, set, append, rename swap, lock, bank transfers
+bulk       small-file and large-file workloads for `tests.soak`
+scenarios  the named fault scenarios
+run        one run: workloads under a scenario, then recovery and checks
 command    the command line
 """

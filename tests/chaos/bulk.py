@@ -1,7 +1,6 @@
-"""Work in bulk: trees of small files, and large files that say what is in them.
+"""Bulk workloads: trees of small files, and large files named after their digests.
 
-Whatever was read is compared with what was written, by the mount that wrote it (trees) or by
-whichever comes along (large files: their names are their digests).
+All reads are verified: trees by the mount that wrote them, large files by any mount.
 """
 
 from __future__ import annotations
@@ -23,68 +22,74 @@ REST_S = 2.0
 
 
 def tree(worker: Worker) -> None:
-    """Make small files, list, read, rename and remove them, over and over."""
+    """Repeatedly create, rename, list, read and remove small files."""
     while True:
         worker.pause(REST_S)
         top = worker.base / "tree" / worker.word().decode()
         with worker.timed("mkdir"):
             top.mkdir()
-        made: dict[str, bytes] = {}
+        expected: dict[str, bytes] = {}
         for number in range(FILES):
-            made[f"{number}"] = data = worker.chance.randbytes(
+            expected[f"{number}"] = data = worker.chance.randbytes(
                 worker.chance.randrange(SMALL_BYTES_MAX)
             )
             with worker.timed("small file written"):
                 (top / f"{number}").write_bytes(data)
         for number in range(0, FILES, 3):
-            made[f"new {number}"] = made.pop(f"{number}")
+            expected[f"new {number}"] = expected.pop(f"{number}")
             with worker.timed("renamed"):
                 (top / f"{number}").rename(top / f"new {number}")
         with worker.timed("listed"):
             names = set(os.listdir(top))  # noqa: PTH208
-        _judge(worker, names == set(made), f"{top.name} has {sorted(names)}, not {sorted(made)}")
-        for name, data in made.items():
+        _verify(
+            worker,
+            names == set(expected),
+            f"{top.name} has {sorted(names)}, not {sorted(expected)}",
+        )
+        for name, data in expected.items():
             with worker.timed("small file read"):
-                found = (top / name).read_bytes()
-            _judge(worker, found == data, f"{top.name}/{name}: {len(found)} bytes, not its own")
+                actual = (top / name).read_bytes()
+            _verify(
+                worker, actual == data, f"{top.name}/{name}: wrong contents, {len(actual)} bytes"
+            )
             with worker.timed("unlinked"):
                 (top / name).unlink()
         top.rmdir()
 
 
 def large(worker: Worker) -> None:
-    """Write a large file, name it after its digest; read and check one that anybody wrote."""
-    place = worker.base / "large"
+    """Repeatedly write a large file named after its digest, and verify a random one."""
+    directory = worker.base / "large"
     while True:
         worker.pause(REST_S)
         half = worker.chance.randbytes(LARGE_BYTES // 2)
         data = half + worker.word().ljust(64, b".") * (LARGE_BYTES // 128)
-        new = place / f"new.{worker.word().decode()}"
+        new = directory / f"new.{worker.word().decode()}"
         with worker.timed("4 MiB written, synced"), new.open("wb") as file:
             file.write(data)
             os.fsync(file.fileno())
-        new.rename(place / _digest(data))
-        _check_one(worker, place)
+        new.rename(directory / _digest(data))
+        _check_one(worker, directory)
 
 
-def _check_one(worker: Worker, place: Path) -> None:
-    names = sorted(p.name for p in place.iterdir() if not p.name.startswith("new."))
+def _check_one(worker: Worker, directory: Path) -> None:
+    names = sorted(p.name for p in directory.iterdir() if not p.name.startswith("new."))
     chosen = worker.chance.choice(names)
     with contextlib.suppress(FileNotFoundError):  # the other mount removed it
         with worker.timed("4 MiB read"):
-            found = (place / chosen).read_bytes()
-        assert _digest(found) == chosen, f"large/{chosen}: {len(found)} bytes of something else"
+            actual = (directory / chosen).read_bytes()
+        assert _digest(actual) == chosen, f"large/{chosen}: wrong contents, {len(actual)} bytes"
     for name in worker.chance.sample(names, max(0, len(names) - LARGE_KEPT)):
-        (place / name).unlink(missing_ok=True)
+        (directory / name).unlink(missing_ok=True)
 
 
 def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
-def _judge(worker: Worker, right: bool, what: str) -> None:  # noqa: FBT001
-    """What was not synced may be gone when the mount's daemon was killed meanwhile."""
-    if not right and worker.client.life == worker.life:
-        raise AssertionError(what)
-    if not right:
-        raise OSError("another life of the mount")
+def _verify(worker: Worker, matches: bool, message: str) -> None:  # noqa: FBT001
+    """Fail on a mismatch, unless the mount daemon restarted and may have lost data."""
+    if not matches and worker.client.life == worker.life:
+        raise AssertionError(message)
+    if not matches:
+        raise OSError("the mount was restarted")

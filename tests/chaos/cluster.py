@@ -1,6 +1,6 @@
-"""Three servers and two clients, made as `docs/install.md` does, a role at a time.
+"""A cluster of three servers and two clients, set up role by role as in `docs/install.md`.
 
-A keeper starts a process that ended by itself again, as systemd would, unless its machine is held.
+A supervisor thread restarts exited processes as systemd would, unless their machine is in `held`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Cluster:
         self.base = Path(tempfile.mkdtemp(prefix="cfs-chaos-"))
         self.kind = kind
         self.kept = kept
-        """Where logs go at the end."""
+        """The directory to which logs are copied at the end, if any."""
         self.wires = Wires(SERVERS + CLIENTS)
         self._guard = Guard(self.wires.space(""), self.base)
         self.servers: list[Server] = []
@@ -40,8 +40,8 @@ class Cluster:
         self.held: set[str] = set()
         """Servers whose processes are meant to be down."""
         self.restarts = 0
-        self._over = threading.Event()
-        self._keeper = threading.Thread(target=self._keep, daemon=True)
+        self._stopping = threading.Event()
+        self._supervisor = threading.Thread(target=self._supervise, daemon=True)
 
     def __enter__(self) -> Self:
         try:
@@ -54,9 +54,9 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         self.remove()
 
-    def cfs(self, machine: str, *words: object) -> str:
+    def cfs(self, machine: str, *args: object) -> str:
         """Run the cfs command on a machine."""
-        return sh(*self.wires.inside(machine), *CFS, *words)
+        return sh(*self.wires.inside(machine), *CFS, *args)
 
     def _make(self) -> None:
         self.wires.make()
@@ -77,7 +77,7 @@ class Cluster:
             self._join(server, "storage", f"{server.name}-disk", STORAGE_PORT,
                        "--domain", server.name, "--disk", server.disk / "data")  # fmt: skip
             server.processes[1].start()
-        self._keeper.start()
+        self._supervisor.start()
         for name in CLIENTS:
             client = Client(self.wires, name, self.base)
             self.clients.append(client)
@@ -96,9 +96,9 @@ class Cluster:
         self.cfs(server.name, "node", "join", "--token", token, "--dir", server.disk / role,
                  "--name", name, "--host", server.address, "--port", port, *more)  # fmt: skip
 
-    def _keep(self) -> None:
+    def _supervise(self) -> None:
         down: dict[str, float] = {}
-        while not self._over.wait(0.2):
+        while not self._stopping.wait(0.2):
             for server in self.servers:
                 if server.name in self.held or all(p.alive for p in server.processes):
                     down.pop(server.name, None)
@@ -106,17 +106,17 @@ class Cluster:
                     server.start()
                     self.restarts += 1
 
-    # --- looking
+    # --- inspection
 
     def status(self) -> dict[str, Any]:
-        """Give what `cfs status --json` says on the first client."""
-        told: dict[str, Any] = json.loads(
+        """Return the output of `cfs status --json` on the first client."""
+        status: dict[str, Any] = json.loads(
             self.cfs("d", "status", "--dir", self.base / "admin", "--json")
         )
-        return told
+        return status
 
     def leader(self) -> Server:
-        """Give the server whose metadata node leads most groups; the first when nobody can say."""
+        """Return the server that leads the most Raft groups, or the first one if unknown."""
         with contextlib.suppress(AssertionError, subprocess.TimeoutExpired, ValueError):
             leads = {
                 node["name"]: sum(g["role"] == "leader" for g in node["heartbeat"]["groups"])
@@ -129,7 +129,7 @@ class Cluster:
         return self.servers[0]
 
     def settle(self, seconds: float) -> None:
-        """Wait until the cluster calls itself healthy and every node is in."""
+        """Wait until the cluster reports that it is healthy and every node is in service."""
         deadline = time.monotonic() + seconds
         why = "?"
         while time.monotonic() < deadline:
@@ -152,7 +152,7 @@ class Cluster:
     # --- relays
 
     def relay(self, name: str) -> Relays:
-        """Give a machine's relay, started when it is wanted first."""
+        """Return a machine's relay, starting it on first use."""
         if name not in self.relays:
             self.relays[name] = Relays(self.wires, name)
         return self.relays[name]
@@ -162,13 +162,13 @@ class Cluster:
             relay.end()
         self.relays.clear()
 
-    # --- ending
+    # --- teardown
 
     def remove(self) -> None:
-        """End everything that was started, and remove what was made."""
-        self._over.set()
-        if self._keeper.is_alive():
-            self._keeper.join()
+        """Stop all processes and remove the namespaces, mounts and files."""
+        self._stopping.set()
+        if self._supervisor.is_alive():
+            self._supervisor.join()
         with self._guard:
             if self.kept is not None:
                 shutil.rmtree(self.kept, ignore_errors=True)

@@ -1,10 +1,10 @@
-"""The command line: which scenarios, how long each.
+"""The command line of the chaos tests: selects scenarios and their duration.
 
     python -m tests.chaos                         every scenario, 60 s each
     python -m tests.chaos partition power:xfs     these; power on XFS
     python -m tests.chaos --seconds 20 mixed
 
-Needs root: it makes network namespaces and mounts, and removes what it made.
+Needs root: it creates network namespaces and mounts, and removes them afterwards.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ ALL = (*SCENARIOS, "power:xfs")
 
 
 def main(arguments: list[str]) -> int:
-    """Run scenarios; 1 when anything was found."""
+    """Run the selected scenarios; return 1 if any found a violation."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.chaos",
         epilog="; ".join(f"{n}: {f.__doc__}" for n, f in SCENARIOS.items()),
     )
-    parser.add_argument("scenario", nargs="*", help=f"of {', '.join(ALL)}; all when none is named")
-    parser.add_argument("--seconds", type=float, default=60.0, help="of faults, each scenario")
+    parser.add_argument("scenario", nargs="*", help=f"any of {', '.join(ALL)} (default: all)")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each scenario")
     parser.add_argument("--seed", type=int, default=1)
-    chosen = parser.parse_args(arguments)
-    unknown = [n for n in chosen.scenario if n.partition(":")[0] not in SCENARIOS]
+    args = parser.parse_args(arguments)
+    unknown = [n for n in args.scenario if n.partition(":")[0] not in SCENARIOS]
     if unknown:
-        parser.error(f"no scenario {unknown[0]}: there are {', '.join(ALL)}")
+        parser.error(f"unknown scenario {unknown[0]}: choose from {', '.join(ALL)}")
     if os.geteuid():
         parser.error("needs root, for namespaces and mounts")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that a run removes what it made
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that cleanup runs
     failed = []
-    for report in run_all(chosen.scenario or ALL, seconds=chosen.seconds, seed=chosen.seed):
+    for report in run_all(args.scenario or ALL, seconds=args.seconds, seed=args.seed):
         print(report.text(), flush=True)
         for violation in report.violations:
             print(f"  VIOLATION {violation}", flush=True)

@@ -1,11 +1,11 @@
-"""The guard: a process that takes away all that a run made, however the run ended.
+"""A guard process that cleans up after a run, however the run ended.
 
     python -m tests.chaos.guard PREFIX DIRECTORY
 
-It waits for the end of its standard input, which the run holds: closed when the run is over, or by
-the kernel when the run was killed. Then it ends every process in the namespaces that begin with
-PREFIX, unmounts what is mounted below DIRECTORY, frees the loop devices on files there, and removes
-both.
+The guard waits for EOF on its standard input, which the run closes when it finishes, or the kernel
+when the run is killed. It then kills every process in the namespaces that begin with PREFIX,
+unmounts everything below DIRECTORY, detaches the loop devices backed by files there, and removes
+the namespaces and the directory.
 """
 
 from __future__ import annotations
@@ -23,64 +23,66 @@ from typing import Self
 from cfs.fs.gateway.fuse.attachment import abort, device_of
 from tests.chaos.wires import sh
 
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 class Guard:
-    """The run's end of it."""
+    """Starts the guard process and triggers its cleanup on exit."""
 
     def __init__(self, prefix: str, directory: Path) -> None:
-        words = [sys.executable, "-m", "tests.chaos.guard", prefix, str(directory)]
-        self._running = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=True)
+        command = [sys.executable, "-m", "tests.chaos.guard", prefix, str(directory)]
+        self._running = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Have everything taken away, and see that it is."""
+        """Trigger the cleanup and check that it succeeds."""
         self._running.stdin.close()
-        assert self._running.wait(timeout=PATIENCE_S) == 0, "the guard could not remove everything"
+        assert self._running.wait(timeout=TIMEOUT_S) == 0, "the guard could not remove everything"
 
 
 def sweep(prefix: str, directory: Path) -> None:
-    """Take everything away; raises AssertionError when something stays."""
-    deadline = time.monotonic() + PATIENCE_S / 2
-    while left := _once(prefix, directory):
+    """Remove all resources of a run; raises AssertionError if some remain."""
+    deadline = time.monotonic() + TIMEOUT_S / 2
+    while left := _sweep_once(prefix, directory):
         assert time.monotonic() < deadline, f"left: {left}"
         time.sleep(0.1)
 
 
-def _once(prefix: str, directory: Path) -> list[str]:
-    """Do what can be done now; give what there was to do."""
-    spaces = [s for s in sh("ip", "netns", "list").split() if s.startswith(prefix)]
+def _sweep_once(prefix: str, directory: Path) -> list[str]:
+    """Run one cleanup pass and return the resources that still existed."""
+    namespaces = [s for s in sh("ip", "netns", "list").split() if s.startswith(prefix)]
     pids = [
-        pid for space in spaces for pid in sh("ip", "netns", "pids", space, check=False).split()
+        pid
+        for namespace in namespaces
+        for pid in sh("ip", "netns", "pids", namespace, check=False).split()
     ]
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(pid), signal.SIGKILL)
     mounts = mounted(directory)
-    for place in reversed(mounts):
-        abort(device_of(place))  # a daemon in the middle of a request ends only then
-        sh("umount", "-l", place, check=False)
+    for mount_point in reversed(mounts):
+        abort(device_of(mount_point))  # a daemon with a request in flight exits only then
+        sh("umount", "-l", mount_point, check=False)
     loops = loops_on(directory)
     if not pids and not mounts:
         for device in loops:
             sh("losetup", "--detach", device, check=False)
-        for space in spaces:
-            sh("ip", "netns", "del", space, check=False)
+        for namespace in namespaces:
+            sh("ip", "netns", "del", namespace, check=False)
         shutil.rmtree(directory, ignore_errors=True)
-    return [*spaces, *pids, *mounts, *loops]
+    return [*namespaces, *pids, *mounts, *loops]
 
 
 def loops_on(directory: Path) -> list[str]:
-    """Give the loop devices whose files lie below a directory."""
+    """Return the loop devices backed by files below a directory."""
     return [f"/dev/{name.parts[3]}" for name in Path("/sys/block").glob("loop*/loop/backing_file")
             if name.read_text().startswith(f"{directory}/")]  # fmt: skip
 
 
 def mounted(directory: Path) -> list[str]:
-    """Give the mount points below a directory, in the order they were made."""
+    """Return the mount points below a directory, in mount order."""
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     return [p for line in lines if (p := line.split(" ")[4]).startswith(f"{directory}/")]
 

@@ -1,8 +1,8 @@
-"""The simulator's history, written by threads in real time; and what a set must keep to.
+"""A thread-safe, real-time version of the simulator's history, and the set checker.
 
-A client's name in the history is the life of its mount: when a daemon ends, what it had not made
-durable may be gone, and what it had read of its own is not held against anyone. That is said when
-the run is over, for each life that ended.
+Each incarnation of a mount daemon is a separate client in the history. When a daemon exits, its
+unsynced changes may be lost, and its reads of those changes are not checked. These losses are
+recorded after the run, for every daemon that exited.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ class _Counts:
 
 
 class Journal(History):
-    """A history that many threads write."""
+    """A thread-safe operation history."""
 
     def __init__(self) -> None:
         super().__init__(_Clock(), _Counts())
         self._lock = threading.RLock()
         self.held: list[tuple[int, str, float, float]] = []
-        """(lock, client, from, until): surely held."""
+        """(lock, client, start, end) of each interval in which a lock was certainly held."""
         self.errors: Counter[str] = Counter()
         self.unjudged: set[str] = set()
-        """Objects that were guarded by a lock that a client lost and was told of."""
+        """Objects not to check, because a client was notified that it lost their lock."""
         self.times: list[tuple[float, str, float]] = []
-        """(began, kind, seconds) of what succeeded."""
+        """(start, kind, duration in seconds) of each successful operation."""
 
     def took(self, kind: str, began: float) -> None:
-        """Note how long something took that ends now."""
+        """Record the latency of an operation that has just finished."""
         self.times.append((began, kind, self.clock.now - began))
 
     def begin(self, client: str, object_: str, kind: str, *args: Any) -> Op:
@@ -70,18 +70,19 @@ class Journal(History):
             super().lost(client, object_, ended=ended)
 
     def done(self) -> int:
-        """Count the operations that were answered."""
+        """Count the operations that have a known result."""
         with self._lock:
             return sum(op.result is not None for op in self.ops)
 
 
 def sets(ops: list[Op]) -> list[str]:
-    """Judge additions to sets and readings of them, element by element.
+    """Check the additions to a set against its listings, element by element.
 
-    A listing is not one instant, so each element is a register of its own: absent before its
-    addition began, there once that was answered or somebody saw it, for ever.
+    A listing is not atomic, so each element is a separate register: it is absent before its
+    addition starts, and permanently present once the addition has returned or any client has seen
+    it.
     """
-    found = []
+    violations = []
     reads = [op for op in ops if op.kind == "read" and op.result is not None and not op.dropped]
     adds = {op.args[0]: op for op in ops if op.kind == "create"}
     seen_at: dict[str, float] = {}
@@ -89,15 +90,15 @@ def sets(ops: list[Op]) -> list[str]:
         for name in read.result[1]:  # type: ignore[index]
             seen_at.setdefault(name, read.ret)
     for read in reads:
-        shown = read.result[1]  # type: ignore[index]
+        listing = read.result[1]  # type: ignore[index]
         for name, op in adds.items():
-            known = seen_at.get(name, float("inf"))
+            present_since = seen_at.get(name, float("inf"))
             if not op.optional and op.result is not None:
-                known = min(known, op.ret)
-            if name not in shown and known < read.invoke:
-                found.append(f"{read.client} does not see {name} at {read.invoke:.3f}: {op}")
-            if name in shown and op.invoke > read.ret:
-                found.append(f"{read.client} sees {name} before it was added: {op}")
-        found += [f"{read.client} sees {name}, which nobody added"
-                  for name in set(shown) - set(adds)]  # fmt: skip
-    return found
+                present_since = min(present_since, op.ret)
+            if name not in listing and present_since < read.invoke:
+                violations.append(f"{read.client} does not see {name} at {read.invoke:.3f}: {op}")
+            if name in listing and op.invoke > read.ret:
+                violations.append(f"{read.client} sees {name} before it was added: {op}")
+        violations += [f"{read.client} sees {name}, which was never added"
+                  for name in set(listing) - set(adds)]  # fmt: skip
+    return violations

@@ -1,8 +1,8 @@
-"""Machines: a namespace, a disk of their own, processes of the `cfs` command; how each may fail.
+"""Test machines with their own network namespace, disk and processes, and their faults.
 
-A server's node directories lie on a loop-mounted file system of its own, so that its power can be
-cut: `FS_IOC_SHUTDOWN` without a log flush, then SIGKILL, then mounted anew. A client's mount has
-lives: each daemon that ends, however, ends one.
+A server's node directories are on its own loop-mounted file system, so a power cut can be emulated:
+`FS_IOC_SHUTDOWN` without a log flush, then SIGKILL, then a remount. Each start of a client's mount
+daemon is a new incarnation (`life`).
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ CFS = (sys.executable, "-m", "cfs.cli.main")
 
 
 class Process:
-    """One process in a machine's network, started again at will."""
+    """A restartable process in a machine's network namespace."""
 
-    def __init__(self, wires: Wires, machine: str, log: Path, *words: object) -> None:
-        self._words = [*wires.inside(machine), *map(str, words)]
+    def __init__(self, wires: Wires, machine: str, log: Path, *command: object) -> None:
+        self._command = [*wires.inside(machine), *map(str, command)]
         self._log = log
         self.running: subprocess.Popen | None = None
 
     def start(self) -> None:
         with self._log.open("ab") as log:
-            self.running = subprocess.Popen(  # a session each: Linux shares processors among them
-                self._words,
+            self.running = subprocess.Popen(  # one session each: Linux divides CPU time by session
+                self._command,
                 stdout=log,
                 stderr=log,
                 stdin=subprocess.DEVNULL,
@@ -50,49 +50,49 @@ class Process:
         return self.running is not None and self.running.poll() is None
 
     def signal(self, number: int) -> None:
-        """Send a signal, if it runs."""
+        """Send a signal to the process if it is running."""
         if self.alive:
             self.running.send_signal(number)
 
     def kill(self) -> None:
-        """End it with SIGKILL and see it gone."""
+        """Send SIGKILL and wait for the process to exit."""
         if self.running is not None:
             self.signal(signal.SIGKILL)
             self.running.wait(timeout=30)
 
-    def end(self, patience_s: float = 20.0) -> None:
-        """End it politely, else with SIGKILL."""
+    def end(self, timeout_s: float = 20.0) -> None:
+        """Stop the process with SIGTERM, or with SIGKILL after a timeout."""
         self.signal(signal.SIGCONT)
         self.signal(signal.SIGTERM)
         if self.running is not None:
             try:
-                self.running.wait(timeout=patience_s)
+                self.running.wait(timeout=timeout_s)
             except subprocess.TimeoutExpired:
                 self.kill()
 
 
 class Relays:
-    """A relay in a machine's network, told by its standard input."""
+    """Controls the relay process in a machine's network through its standard input."""
 
     def __init__(self, wires: Wires, machine: str) -> None:
         self._wires, self._machine = wires, machine
-        words = [*wires.inside(machine), sys.executable, "-m", "tests.chaos.relay"]
+        command = [*wires.inside(machine), sys.executable, "-m", "tests.chaos.relay"]
         self._running = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         assert self._running.stdout.readline() == "ready\n", "the relay did not start"
         wires.redirect(machine, on=True)
-        wires.breaking(machine, on=True)  # connections from before would go past it
+        wires.breaking(machine, on=True)  # existing connections would bypass the relay
         time.sleep(1.0)
         wires.breaking(machine, on=False)
 
-    def tell(self, **settings: float) -> None:
-        """Replace its settings."""
+    def configure(self, **settings: float) -> None:
+        """Replace the relay's settings."""
         self._running.stdin.write(json.dumps(settings) + "\n")
         self._running.stdin.flush()
 
     def end(self) -> None:
-        """Lead connections past it again; those it carries end with it."""
+        """Stop redirecting connections and kill the relay, closing its connections."""
         self._wires.redirect(self._machine, on=False)
         self._running.kill()
         self._running.wait()
@@ -112,7 +112,7 @@ class Server:
             file.truncate(IMAGE_BYTES)
         options = ("-E", "lazy_itable_init=1") if kind == "ext4" else ()
         sh(f"mkfs.{kind}", "-q", *options, self.image)
-        # not `mount -o loop`: it asks every loop device there is, and others' may hang
+        # not `mount -o loop`, which queries all loop devices, including unrelated hung ones
         self.device = sh("losetup", "--find", "--show", self.image).strip()
         self._attach()
         self.processes = [
@@ -141,7 +141,7 @@ class Server:
             process.signal(number)
 
     def cut_power(self) -> None:
-        """End the machine as power loss does: nothing more reaches its disk, not even a journal."""
+        """Emulate a power loss: no further write reaches the disk, not even its journal."""
         fd = os.open(self.disk, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -152,7 +152,7 @@ class Server:
         self._attach()
 
     def fill(self, *, leave: int) -> None:
-        """Use the disk up but for some bytes."""
+        """Fill the disk until only `leave` bytes are free."""
         free = os.statvfs(self.disk)
         count = free.f_bavail * free.f_frsize - leave
         with (self.disk / "filler").open("wb") as file:
@@ -163,7 +163,7 @@ class Server:
 
 
 class Client:
-    """A machine with a mount; `life` names the daemon that runs."""
+    """A machine with a mount; `life` identifies the current daemon incarnation."""
 
     def __init__(self, wires: Wires, name: str, base: Path) -> None:
         self.name = name
@@ -173,12 +173,12 @@ class Client:
         self.mount.mkdir()
         self.number = 0
         self.ready = threading.Event()
-        words = (*CFS, "mount", "--foreground", "--dir", self.directory, self.mount)
-        self.process = Process(wires, name, self.log, *words)
+        command = (*CFS, "mount", "--foreground", "--dir", self.directory, self.mount)
+        self.process = Process(wires, name, self.log, *command)
         self._log_read = 0
 
     def sessions_expired(self) -> bool:
-        """Tell whether the daemon has lost a session since this was last asked."""
+        """Return whether the daemon has logged a session expiry since the last call."""
         if not self.log.exists():
             return False
         with self.log.open("rb") as log:
@@ -192,11 +192,11 @@ class Client:
         return f"{self.name}.{self.number}"
 
     def start(self, seconds: float = 90.0) -> None:
-        """Mount, and wait until it is."""
+        """Start the mount daemon and wait until the file system is mounted."""
         deadline = time.monotonic() + seconds
         self.number += 1
         self.process.start()
-        while device_of(str(self.mount)) is None:  # asking the mount itself might hang
+        while device_of(str(self.mount)) is None:  # accessing the mount itself might hang
             if time.monotonic() > deadline:
                 raise AssertionError(f"{self.name} has not mounted: {self.log.read_text()[-2000:]}")
             if not self.process.alive:
@@ -205,11 +205,11 @@ class Client:
         self.ready.set()
 
     def kill(self) -> None:
-        """End the daemon as SIGKILL does; every open file of the mount is dead."""
+        """Kill the mount daemon with SIGKILL, invalidating all open files."""
         self.ready.clear()
         self.process.signal(signal.SIGKILL)
-        # a thread that is telling the kernel something may wait for a page that a request of the
-        # mount holds: the process ends only once the connection is aborted
+        # A thread sending a FUSE notification may wait for a page that a pending request holds, so
+        # the process exits only once the connection is aborted.
         sh("umount", "-f", self.mount, check=False)
         self.process.kill()
         sh("umount", "-l", self.mount, check=False)

@@ -1,11 +1,11 @@
-"""The relay: carries a namespace's redirected connections, and is slow or breaks them as told.
+"""A TCP proxy that delays, throttles or resets a namespace's redirected connections.
 
     python -m tests.chaos.relay
 
 Each line of standard input is a JSON object that replaces the settings: `delay_ms` and `jitter_ms`
-for every piece, each way; `rate`, bytes a second for each connection and way; `break_every_s`, how
-long a connection lives on average before it is reset in the middle of what is under way. Where a
-connection was going is asked of the kernel (SO_ORIGINAL_DST).
+apply to every read in each direction; `rate` is in bytes per second, connection and direction;
+`break_every_s` is the mean lifetime of a connection before it is reset mid-transfer. The kernel
+supplies each connection's original destination (SO_ORIGINAL_DST).
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from tests.chaos.wires import RELAY_MARK, RELAY_PORT
 SO_ORIGINAL_DST, SO_MARK = 80, 36
 PIECE = 1 << 16
 HELD_MAX = 64
-"""Pieces on their way in one direction; the sender waits above."""
+"""Most buffers queued in one direction before the sender is blocked."""
 
 
 class Relay:
-    """All connections and what is done to them."""
+    """The proxy server and its current fault settings."""
 
     def __init__(self) -> None:
         self.settings = {"delay_ms": 0.0, "jitter_ms": 0.0, "rate": 0.0, "break_every_s": 0.0}
@@ -40,55 +40,55 @@ class Relay:
         await listener.bind(("0.0.0.0", RELAY_PORT))
         listener.listen(256)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._take_orders, nursery.cancel_scope)
+            nursery.start_soon(self._read_settings, nursery.cancel_scope)
             print("ready", flush=True)
             while True:
                 accepted, _ = await listener.accept()
-                nursery.start_soon(self._carry, accepted)
+                nursery.start_soon(self._proxy, accepted)
 
-    async def _take_orders(self, scope: trio.CancelScope) -> None:
+    async def _read_settings(self, scope: trio.CancelScope) -> None:
         while line := await trio.to_thread.run_sync(sys.stdin.readline, abandon_on_cancel=True):
             self.settings = {**dict.fromkeys(self.settings, 0.0), **json.loads(line)}
         scope.cancel()
 
-    async def _carry(self, near: trio.socket.SocketType) -> None:
-        raw = near.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16)
+    async def _proxy(self, client: trio.socket.SocketType) -> None:
+        raw = client.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16)
         port, packed = struct.unpack("!2xH4s8x", raw)
-        far = trio.socket.socket()
-        far.setsockopt(socket.SOL_SOCKET, SO_MARK, RELAY_MARK)
+        server = trio.socket.socket()
+        server.setsockopt(socket.SOL_SOCKET, SO_MARK, RELAY_MARK)
         try:
             with trio.fail_after(10):
-                await far.connect((socket.inet_ntoa(packed), port))
+                await server.connect((socket.inet_ntoa(packed), port))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._end, near, far, nursery.cancel_scope)
-                async with trio.open_nursery() as ways:
-                    ways.start_soon(self._way, near, far)
-                    ways.start_soon(self._way, far, near)
+                nursery.start_soon(self._reset_randomly, client, server, nursery.cancel_scope)
+                async with trio.open_nursery() as directions:
+                    directions.start_soon(self._forward, client, server)
+                    directions.start_soon(self._forward, server, client)
                 nursery.cancel_scope.cancel()
         except* (OSError, trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # an end that went: the other is told by the close below
+            pass  # one side failed; the close below notifies the other
         finally:
-            near.close()
-            far.close()
+            client.close()
+            server.close()
 
-    async def _end(self, near, far, scope) -> None:
-        """Reset the connection when its time has come."""
+    async def _reset_randomly(self, client, server, scope) -> None:
+        """Reset the connection at a random time, if resets are enabled."""
         while True:
             mean_s = self.settings["break_every_s"]
             if mean_s and self.chance.random() < 0.1 / mean_s:
-                for end in (near, far):
+                for end in (client, server):
                     end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 scope.cancel()
             await trio.sleep(0.1)
 
-    async def _way(self, source, target) -> None:
-        """Carry bytes one way; each piece leaves when it is due."""
+    async def _forward(self, source, target) -> None:
+        """Forward data in one direction, sending each buffer when it is due."""
         held: deque[tuple[float, bytes]] = deque()
-        wake, room = trio.Event(), trio.Event()
+        wake, drained = trio.Event(), trio.Event()
         ended = False
 
-        async def leave() -> None:
-            nonlocal wake, room
+        async def send_due() -> None:
+            nonlocal wake, drained
             while True:
                 while not held:
                     if ended:
@@ -102,23 +102,25 @@ class Relay:
                 while view:
                     view = view[await target.send(view) :]
                 held.popleft()
-                room.set()
+                drained.set()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(leave)
+            nursery.start_soon(send_due)
             last = 0.0
             while piece := await source.recv(PIECE):
                 now = trio.current_time()
-                chosen = self.settings
-                wait_s = (chosen["delay_ms"] + chosen["jitter_ms"] * self.chance.random()) / 1000
-                if chosen["rate"]:
-                    last = max(last, now) + len(piece) / chosen["rate"]
+                settings = self.settings
+                wait_s = (
+                    settings["delay_ms"] + settings["jitter_ms"] * self.chance.random()
+                ) / 1000
+                if settings["rate"]:
+                    last = max(last, now) + len(piece) / settings["rate"]
                 last = max(last, now + wait_s)  # in order, as TCP
                 held.append((last, piece))
                 wake.set()
                 while len(held) >= HELD_MAX:
-                    room = trio.Event()
-                    await room.wait()
+                    drained = trio.Event()
+                    await drained.wait()
             ended = True
             wake.set()
 

@@ -1,4 +1,4 @@
-"""One run: the work goes on while a scenario does; then everything is healed, read and checked."""
+"""One chaos run: workloads under a fault scenario, then recovery, final reads and checks."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from tests.sim.checks import locks, shortest
 from tests.sim.linear import Undecided, explain
 from tests.sim.sketch import explain_file
 
-KEPT = Path(__file__).parents[2] / "build/chaos"
+LOG_DIRECTORY = Path(__file__).parents[2] / "build/chaos"
 HEAL_S = 120.0
 HANG_S = 150.0
 
 
 @dataclasses.dataclass
 class Report:
-    """What a run was and found."""
+    """The statistics and violations of one chaos run."""
 
     scenario: str
     violations: list[str] = dataclasses.field(default_factory=list)
@@ -51,9 +51,9 @@ class Report:
 
 
 def run_all(names: Iterable[str], *, seconds: float, seed: int) -> Iterator[Report]:
-    """Run scenarios in turn; one cluster goes through them until one of them finds something.
+    """Run scenarios in turn, reusing the cluster until one finds a violation.
 
-    Never raises for what the product does. The logs of a cluster that found something are kept in
+    Product failures are reported, never raised. The logs of a failed cluster are kept in
     `build/chaos`.
     """
     left = deque(names)
@@ -61,7 +61,7 @@ def run_all(names: Iterable[str], *, seconds: float, seed: int) -> Iterator[Repo
         name = left.popleft()
         kind = _kind(name)
         try:
-            with Cluster(kind=kind, kept=KEPT / name.replace(":", "-")) as cluster:
+            with Cluster(kind=kind, kept=LOG_DIRECTORY / name.replace(":", "-")) as cluster:
                 while True:
                     report = _run_one(cluster, name, seconds=seconds, seed=seed)
                     yield report
@@ -71,13 +71,13 @@ def run_all(names: Iterable[str], *, seconds: float, seed: int) -> Iterator[Repo
                     if not left or _kind(left[0]) != kind:
                         break
                     name = left.popleft()
-                    cluster.kept = KEPT / name.replace(":", "-")
+                    cluster.kept = LOG_DIRECTORY / name.replace(":", "-")
         except (AssertionError, subprocess.TimeoutExpired) as error:
             yield Report(name, [f"the run ended: {error}"[:2000]])
 
 
 def _kind(name: str) -> str:
-    """Give the file system that the servers' disks have in a scenario."""
+    """Return the file system type of the servers' disks in a scenario."""
     return name.partition(":")[2] or "ext4"
 
 
@@ -98,7 +98,7 @@ def go_through(
     seed: int,
     place: str,
 ) -> Report:
-    """Work in the directory `place` while a scenario goes on; heal, read everything, check."""
+    """Run workloads in directory `place` under a scenario, then heal, read and check."""
     report = Report(place)
     restarts = cluster.restarts
     work = Work(cluster.clients, journal, kinds, seed, place)
@@ -116,7 +116,7 @@ def go_through(
     report.faults, report.restarts = nemesis.counts, cluster.restarts - restarts
     report.errors = journal.errors
     if not nemesis.counts:
-        report.violations.append("no fault took place: nothing is shown")
+        report.violations.append("no fault was injected, so the run proves nothing")
     if not work.failures:
         _check(cluster, journal, report)
     return report
@@ -133,7 +133,7 @@ def _heal(cluster: Cluster, report: Report) -> None:
     report.healed_s = time.monotonic() - began
     if report.healed_s > HEAL_S and not report.violations:
         report.violations.append(f"healthy after {report.healed_s:.0f} s, not within {HEAL_S:.0f}")
-    time.sleep(2.0)  # the work goes on for a moment in a healthy cluster
+    time.sleep(2.0)  # let the workloads run briefly on the healthy cluster
 
 
 def _read_all(
@@ -178,7 +178,7 @@ def _check(cluster: Cluster, journal: Journal, report: Report) -> None:
             if solve(ops) is None:
                 why = shortest(ops, solve)
                 report.violations.append(
-                    f"{name}: no order explains its {len(ops)} operations{why}"
+                    f"{name}: its {len(ops)} operations are not linearizable{why}"
                 )
         except Undecided:
             report.undecided += 1

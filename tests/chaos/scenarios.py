@@ -1,4 +1,4 @@
-"""What goes wrong, by name. Each runs until its time is over and then undoes what it did."""
+"""The named fault scenarios. Each runs for a given time and then reverts its faults."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ SCENARIOS: dict[str, Callable[[Nemesis], None]] = {}
 
 
 def scenario(function: Callable[[Nemesis], None]) -> Callable[[Nemesis], None]:
-    """Enter a scenario under its name."""
+    """Register a scenario under its function's name."""
     SCENARIOS[function.__name__.replace("_", "-")] = function
     return function
 
 
 class Nemesis:
-    """What scenarios use: the cluster, chance, the time that is left, and counts of faults."""
+    """A scenario's context: the cluster, a random generator, a deadline and fault counts."""
 
     def __init__(self, cluster: Cluster, chance: random.Random, seconds: float) -> None:
         self.cluster = cluster
@@ -38,27 +38,27 @@ class Nemesis:
         self._stop = threading.Event()
 
     def rounds(self, *, rest_s: float = 3.0) -> Iterator[None]:
-        """Give a turn, again and again, with rests between, until the time is over."""
+        """Yield once per fault round, pausing in between, until the deadline."""
         while time.monotonic() < self.until:
             yield
             self.sleep(rest_s * (0.5 + self.chance.random()))
 
     def sleep(self, seconds: float) -> None:
-        """Let the fault, or the rest after it, last; not beyond the end."""
+        """Sleep for `seconds`, but not past the scenario's deadline."""
         self._stop.wait(max(0.0, min(seconds, self.until - time.monotonic())))
 
     def length(self, low: float = 1.0, high: float = 8.0) -> float:
         return low + (high - low) * self.chance.random()
 
     def server(self) -> Server:
-        """Choose a server, rather the one that leads most."""
+        """Choose a server, preferring the one that leads the most Raft groups."""
         if self.chance.random() < 0.5:
             return self.cluster.leader()
         return self.chance.choice(self.cluster.servers)
 
     @contextmanager
     def down(self, server: Server) -> Iterator[None]:
-        """Keep a server's processes down meanwhile."""
+        """Prevent restarts of a server's processes during the block."""
         self.cluster.held.add(server.name)
         try:
             yield
@@ -82,7 +82,7 @@ def partition(nemesis: Nemesis) -> None:
 
 @scenario
 def one_way(nemesis: Nemesis) -> None:
-    """A server hears nothing of some machines, which still hear it."""
+    """A server drops the packets from some machines, which still receive its own."""
     for _ in nemesis.rounds():
         server = nemesis.server()
         others = [n for n in nemesis.wires.names if n != server.name]
@@ -95,14 +95,14 @@ def one_way(nemesis: Nemesis) -> None:
 
 @scenario
 def bridge(nemesis: Nemesis) -> None:
-    """Two servers do not hear each other; the third hears both."""
+    """Two servers are partitioned from each other, but both reach the third."""
     for _ in nemesis.rounds():
-        one, other = (s.name for s in nemesis.chance.sample(nemesis.cluster.servers, 2))
+        first, other = (s.name for s in nemesis.chance.sample(nemesis.cluster.servers, 2))
         nemesis.counts["bridging cuts"] += 1
-        nemesis.wires.deaf(one, other)
-        nemesis.wires.deaf(other, one)
+        nemesis.wires.deaf(first, other)
+        nemesis.wires.deaf(other, first)
         nemesis.sleep(nemesis.length())
-        nemesis.wires.hears_all(one)
+        nemesis.wires.hears_all(first)
         nemesis.wires.hears_all(other)
 
 
@@ -117,21 +117,21 @@ def client_cut(nemesis: Nemesis) -> None:
         nemesis.wires.link(client.name, up=True)
 
 
-def _relayed(nemesis: Nemesis, what: str, **settings: float) -> None:
+def _relayed(nemesis: Nemesis, counter: str, **settings: float) -> None:
     for name in nemesis.wires.names:
         nemesis.cluster.relay(name)
-    nemesis.until = time.monotonic() + nemesis.seconds  # that took a while
+    nemesis.until = time.monotonic() + nemesis.seconds  # starting the relays took a while
     for _ in nemesis.rounds(rest_s=1.0):
         name = nemesis.chance.choice(nemesis.wires.names)
-        nemesis.counts[what] += 1
-        nemesis.cluster.relay(name).tell(**settings)
+        nemesis.counts[counter] += 1
+        nemesis.cluster.relay(name).configure(**settings)
         nemesis.sleep(nemesis.length(3.0))
-        nemesis.cluster.relay(name).tell()
+        nemesis.cluster.relay(name).configure()
 
 
 @scenario
 def delay(nemesis: Nemesis) -> None:
-    """What a machine sends and gets back is late, unevenly."""
+    """A machine's connections get added latency and jitter."""
     _relayed(nemesis, "delays", delay_ms=40, jitter_ms=150)
 
 
@@ -143,8 +143,8 @@ def throttle(nemesis: Nemesis) -> None:
 
 @scenario
 def broken(nemesis: Nemesis) -> None:
-    """A machine's connections are reset in the middle of what is under way."""
-    _relayed(nemesis, "breaking spells", break_every_s=0.5)
+    """A machine's connections are reset in the middle of transfers."""
+    _relayed(nemesis, "reset periods", break_every_s=0.5)
 
 
 @scenario
@@ -152,7 +152,7 @@ def rate(nemesis: Nemesis) -> None:
     """A server sends no more than 400 kbit a second (tbf)."""
     for _ in nemesis.rounds():
         server = nemesis.server()
-        nemesis.counts["rates bound"] += 1
+        nemesis.counts["rate limits"] += 1
         nemesis.wires.rate(server.name, "400kbit")
         nemesis.sleep(nemesis.length(3.0))
         nemesis.wires.rate(server.name, None)
@@ -232,11 +232,11 @@ def client_stop(nemesis: Nemesis) -> None:
 
 @scenario
 def mixed(nemesis: Nemesis) -> None:
-    """One of each of the short ones, in turn: what CI runs."""
-    turns = [cut_once, kill_once, stop_once, power_once, client_once]
-    nemesis.chance.shuffle(turns)
+    """Each of the short faults in turn; CI runs this scenario."""
+    faults = [cut_once, kill_once, stop_once, power_once, client_once]
+    nemesis.chance.shuffle(faults)
     for number, _ in enumerate(nemesis.rounds(rest_s=0.8)):
-        turns[number % len(turns)](nemesis)
+        faults[number % len(faults)](nemesis)
 
 
 def cut_once(nemesis: Nemesis) -> None:

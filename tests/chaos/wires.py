@@ -1,8 +1,8 @@
-"""Network namespaces with addresses of their own, and one bridge between them in a further one.
+"""Network namespaces with their own addresses, joined by a bridge in another namespace.
 
-Nothing of the machine's own network is touched: every link lies between namespaces made here, and
-deleting those removes all of it (`guard` does). A process enters only the network namespace
-(`nsenter`), so what it mounts is seen by everybody.
+The host's network is not touched: every link connects namespaces created here, and deleting those
+(as `guard` does) removes everything. A process enters only the network namespace (`nsenter`), so
+its mounts are visible to all processes.
 """
 
 from __future__ import annotations
@@ -10,26 +10,26 @@ from __future__ import annotations
 import os
 import subprocess
 
-PATIENCE_S = 180.0
-"""What a command may take on a machine that others load, too."""
+TIMEOUT_S = 180.0
+"""Timeout for a command; generous, for loaded machines."""
 PORTS = "7000-7199"
 RELAY_PORT = 7900
 RELAY_MARK = 0x77
 """Connections with this mark are the relay's own: not redirected again."""
 
 
-def sh(*words: object, check: bool = True) -> str:
-    """Run a program; give what it said."""
+def sh(*command: object, check: bool = True) -> str:
+    """Run a program and return its standard output."""
     done = subprocess.run(
-        [str(w) for w in words], capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        [str(w) for w in command], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
     )
     if check and done.returncode:
-        raise AssertionError(f"{words} gave {done.returncode}: {done.stderr.strip()}")
+        raise AssertionError(f"{command} gave {done.returncode}: {done.stderr.strip()}")
     return done.stdout
 
 
 class Wires:
-    """The namespaces of some machines, by name."""
+    """The network namespaces of a set of named machines."""
 
     def __init__(self, names: tuple[str, ...]) -> None:
         self._prefix = f"cfs{os.getpid()}-"
@@ -37,11 +37,11 @@ class Wires:
         self.address = {name: f"10.199.0.{n}" for n, name in enumerate(names, 1)}
 
     def space(self, name: str) -> str:
-        """Give the name of a machine's namespace."""
+        """Return the name of a machine's network namespace."""
         return self._prefix + name
 
     def make(self) -> None:
-        """Make all of it."""
+        """Create the namespaces, the bridge, the links and the packet filter chains."""
         self._add("hub")
         hub = self.space("hub")
         sh("ip", "-n", hub, "link", "add", "br0", "type", "bridge")
@@ -70,29 +70,29 @@ class Wires:
         sh("ip", "netns", "add", self.space(name))
 
     def inside(self, name: str) -> list[str]:
-        """Give the words that start a program in a machine's network."""
+        """Return the command prefix that runs a program in a machine's network."""
         return ["nsenter", f"--net=/run/netns/{self.space(name)}"]
 
     def nft(self, name: str, *rules: str) -> None:
         """Change a machine's packet filter."""
         sh(*self.inside(name), "nft", "; ".join(rules))
 
-    # --- what breaks
+    # --- faults
 
     def link(self, name: str, *, up: bool) -> None:
         """Pull a machine's cable, or put it back."""
         sh("ip", "-n", self.space("hub"), "link", "set", f"v-{name}", "up" if up else "down")
 
     def deaf(self, name: str, to: str) -> None:
-        """Have a machine hear nothing of another one, which still hears it."""
+        """Drop the packets that machine `name` receives from machine `to`."""
         self.nft(name, f"add rule inet cut in ip saddr {self.address[to]} drop")
 
     def hears_all(self, name: str) -> None:
-        """End `deaf`."""
+        """Stop dropping a machine's incoming packets."""
         self.nft(name, "flush chain inet cut in")
 
     def rate(self, name: str, rate: str | None) -> None:
-        """Bound what a machine sends, as `1mbit`; None: no bound."""
+        """Limit a machine's outgoing bandwidth, for example to `1mbit`; None lifts the limit."""
         space = self.space(name)
         if rate is None:
             sh("tc", "-n", space, "qdisc", "del", "dev", "eth0", "root", check=False)
@@ -101,7 +101,7 @@ class Wires:
                "rate", rate, "burst", "32kb", "latency", "400ms")  # fmt: skip
 
     def redirect(self, name: str, *, on: bool) -> None:
-        """Lead new connections of a machine to the cluster through its relay."""
+        """Enable or disable routing a machine's new cluster connections through its relay."""
         self.nft(name, "flush chain ip relay out")
         if on:
             self.nft(

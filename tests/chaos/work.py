@@ -1,13 +1,18 @@
-"""What applications do on the mounts, one thread for each mount and kind of work.
+"""Application workloads on the mounts, with one thread per mount and workload.
 
-register  one value in place; append  lines at the end; set  files made, directories listed;
-swap  a file replaced by rename; lock  flock held a while; bank  money moved between files under a
-lock. A client that the servers did not hear for seconds loses its locks and lives; that is told,
-but not before the next operation on the lock's file. So the bank asks then, and is not judged if
-its lock was lost.
+register  one value, overwritten in place
+append    lines appended to one file
+set       files created in a directory, which is also listed
+swap      a file replaced by rename
+lock      a flock held briefly
+bank      money transferred between files under a lock
 
-An error says nothing about the operation; EIO also that earlier ones may be lost. Every thread
-goes on with the next life of its mount when one ended.
+A client that is unreachable for seconds loses its locks but keeps running. It learns of the loss
+only at its next operation on the lock file. The bank workload therefore probes its lock after each
+transaction, and is not checked if the lock was lost.
+
+After an error, an operation's outcome is unknown; EIO also means that earlier operations may be
+lost. When a mount daemon is restarted, its threads continue on the new one.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ from tests.sim.history import Op
 
 KINDS = ("register", "append", "set", "swap", "lock", "bank")
 BULK = ("tree", "large")
-"""Without histories: see `bulk`."""
+"""The workloads that record no history; see `bulk`."""
 ACCOUNTS, START = 4, 100
 PAUSE_S = 0.08
 LISTEN_S = 0.05
@@ -40,16 +45,17 @@ REGISTER_BYTES = 64
 CLONE_FILES = 0x400
 
 
-class Over(Exception):
-    """The run is over."""
+class RunEnded(Exception):
+    """Raised in a workload thread when the run has ended."""
 
 
-def own_files() -> None:
-    """Give the calling thread open files of its own.
+def unshare_descriptors() -> None:
+    """Unshare the calling thread's file descriptor table.
 
-    A program started by another thread would else inherit them, and wait, before it begins, until
-    the mount has answered their closing: with it the very command that mends a link. What was open
-    is closed here: the pipe of a program that was just being started would never end.
+    Otherwise a program started by another thread would inherit this thread's descriptors and block
+    before exec until the mount has handled their close. That could block the very command that
+    repairs a link. Descriptors copied by the unshare are closed here, or the pipe of a program that
+    was just being started would never reach EOF.
     """
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_FILES):
         raise OSError(ctypes.get_errno(), "unshare")
@@ -57,15 +63,20 @@ def own_files() -> None:
 
 
 class Work:
-    """The threads of one run."""
+    """The workload threads of one run."""
 
     def __init__(
-        self, clients: list[Client], journal: Journal, kinds: tuple[str, ...], seed: int, place: str
+        self,
+        clients: list[Client],
+        journal: Journal,
+        kinds: tuple[str, ...],
+        seed: int,
+        directory: str,
     ):
         self._journal = journal
-        self._place = place
+        self._directory = directory
         self._kinds = kinds
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self.failures: list[str] = []
         self._threads = [
             threading.Thread(
@@ -86,8 +97,8 @@ class Work:
         self._prepare(clients[0].mount)
 
     def _prepare(self, mount: Path) -> None:
-        """Make what every kind of work needs; durable on return."""
-        top = mount / self._place
+        """Create the files of every workload; they are durable on return."""
+        top = mount / self._directory
         top.mkdir()
         for kind in self._kinds:
             (top / kind).mkdir()
@@ -104,8 +115,8 @@ class Work:
             thread.start()
 
     def stop(self, seconds: float) -> None:
-        """End all threads; those that do not are failures: nothing may hang for ever."""
-        self._over.set()
+        """Stop all workload threads, and record a failure for each that hangs."""
+        self._stopping.set()
         deadline = time.monotonic() + seconds
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
@@ -113,13 +124,13 @@ class Work:
                 self.failures.append(f"{thread.name} hangs after everything was healed")
 
     def _run(self, kind: str, client: Client, chance: random.Random) -> None:
-        own_files()
-        with contextlib.suppress(Over):
+        unshare_descriptors()
+        with contextlib.suppress(RunEnded):
             while True:
                 while not client.ready.wait(0.2):
                     self._check()
                 self._check()
-                worker = Worker(self._journal, client, chance, self._check, self._place)
+                worker = Worker(self._journal, client, chance, self._check, self._directory)
                 try:
                     with worker.opened(kind):
                         getattr(worker, kind)()
@@ -127,30 +138,31 @@ class Work:
                     name = errno.errorcode.get(error.errno or 0, "?")
                     self._journal.errors[f"{kind} {worker.doing} {name}"] += 1
                     time.sleep(0.3)
-                except Over:
+                except RunEnded:
                     raise
                 except Exception as error:
                     self.failures.append(f"{client.name} {kind}: {error!r}")
-                    raise Over from error
+                    raise RunEnded from error
 
     def _listen(self, client: Client) -> None:
-        """Note when a daemon lost a session, and with it, perhaps, what was not durable.
+        """Watch a daemon's log for session expiries, which may lose unsynced changes.
 
-        It puts in place again what it still holds: later than its answers said.
+        The daemon writes back the data that it still holds, so those changes take effect later than
+        they were acknowledged.
         """
-        while not self._over.wait(LISTEN_S):
+        while not self._stopping.wait(LISTEN_S):
             life = client.life
             if client.sessions_expired():
                 self._journal.errors["session lost"] += 1
                 self._journal.lost(life)
 
     def _check(self) -> None:
-        if self._over.is_set():
-            raise Over
+        if self._stopping.is_set():
+            raise RunEnded
 
 
 class Worker:
-    """One kind of work on one life of a mount; ends with an error or with the run."""
+    """One workload on one incarnation of a mount; runs until an error or the run's end."""
 
     def __init__(
         self,
@@ -158,12 +170,12 @@ class Worker:
         client: Client,
         chance: random.Random,
         check: Callable[[], None],
-        place: str,
+        directory: str,
     ):
         self.journal = journal
         self.client = client
         self.life = client.life
-        self.base = client.mount / place
+        self.base = client.mount / directory
         self.chance = chance
         self._check = check
         self.fd = -1
@@ -172,7 +184,7 @@ class Worker:
 
     @contextlib.contextmanager
     def opened(self, kind: str) -> Iterator[None]:
-        """Keep the file, or directory, of the work open: a loss is told once to each open file."""
+        """Keep the workload's file open, because a loss is reported once per open file."""
         name, flags = {
             "register": ("register/value", os.O_RDWR),
             "append": ("append/lines", os.O_RDWR | os.O_APPEND),
@@ -192,7 +204,7 @@ class Worker:
         self._check()
 
     def did(self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]) -> Op:
-        """Do one operation and note its answer; errors are noted and raised."""
+        """Run one operation and record its result; errors are recorded and re-raised."""
         op = self.journal.begin(self.life, object_, kind, *args)
         self.doing = kind
         try:
@@ -218,7 +230,7 @@ class Worker:
 
     @contextlib.contextmanager
     def timed(self, kind: str) -> Iterator[None]:
-        """Note how long something took that has no place in a history."""
+        """Record the latency of an operation that is not part of the history."""
         self.doing, began = kind, self.journal.clock.now
         yield
         self.journal.took(kind, began)
@@ -227,7 +239,7 @@ class Worker:
         self.count += 1
         return f"{self.life}.{self.count}.{self.chance.getrandbits(32):08x}".encode()
 
-    # --- kinds of work
+    # --- workloads
 
     def tree(self) -> None:
         bulk.tree(self)
@@ -243,7 +255,10 @@ class Worker:
             else:
                 data = self.word().ljust(REGISTER_BYTES, b".")
                 self.did(
-                    "register", "replace", (data,), lambda d=data: _all(os.pwrite(self.fd, d, 0), d)
+                    "register",
+                    "replace",
+                    (data,),
+                    lambda d=data: _assert_full_write(os.pwrite(self.fd, d, 0), d),
                 )
                 if self.chance.random() < 0.3:
                     self.sync("register", self.fd)
@@ -255,19 +270,24 @@ class Worker:
                 self.did("append", "read", (), lambda: os.pread(self.fd, 1 << 22, 0))
             else:
                 data = self.word() + b"\n"
-                self.did("append", "append", (data,), lambda d=data: _all(os.write(self.fd, d), d))
+                self.did(
+                    "append",
+                    "append",
+                    (data,),
+                    lambda d=data: _assert_full_write(os.write(self.fd, d), d),
+                )
                 if self.chance.random() < 0.3:
                     self.sync("append", self.fd)
 
     def set(self) -> None:
-        where = self.base / "set"
+        directory = self.base / "set"
         while True:
             self.pause()
             if self.chance.random() < 0.3:
-                self.did("set", "read", (), lambda: frozenset(p.name for p in where.iterdir()))
+                self.did("set", "read", (), lambda: frozenset(p.name for p in directory.iterdir()))
             else:
                 name = self.word().decode()
-                self.did("set", "create", (name,), (where / name).touch)
+                self.did("set", "create", (name,), (directory / name).touch)
                 if self.chance.random() < 0.3:
                     self.sync("set", self.fd)
 
@@ -300,9 +320,9 @@ class Worker:
                 continue
             began = until = time.monotonic()
             for _ in range(self.chance.randrange(1, 6)):
-                asked = time.monotonic()
-                os.pwrite(self.fd, b"x", 0)  # an error when the lock was lost before
-                until = asked
+                probed_at = time.monotonic()
+                os.pwrite(self.fd, b"x", 0)  # fails if the lock was already lost
+                until = probed_at
                 time.sleep(0.03 * self.chance.random())
             self.journal.held.append((0, self.life, began, until))
             fcntl.flock(self.fd, fcntl.LOCK_UN)
@@ -317,20 +337,20 @@ class Worker:
             try:
                 self._transact()
             finally:
-                self._ask_for_lock("bank")
+                self._probe_lock("bank")
             fcntl.flock(self.fd, fcntl.LOCK_UN)
 
     def _transact(self) -> None:
         if self.chance.random() < 0.3:
             self.did("bank", "read", (), lambda: tuple(map(self._balance, range(ACCOUNTS))))
             return
-        one, other = self.chance.sample(range(ACCOUNTS), 2)
+        payer, payee = self.chance.sample(range(ACCOUNTS), 2)
         amount = self.chance.randrange(1, 20)
-        for account, change in ((one, -amount), (other, amount)):
+        for account, change in ((payer, -amount), (payee, amount)):
             self._move(account, change)
 
-    def _ask_for_lock(self, object_: str) -> None:
-        """Learn whether the lock is held still: if not, others may have worked at the same time."""
+    def _probe_lock(self, object_: str) -> None:
+        """Probe the lock; if it was lost, exclude the object it protects from checking."""
         try:
             os.pwrite(self.fd, b"x", 0)
         except OSError:
@@ -358,12 +378,12 @@ class Worker:
 
 
 def bank_step(state: tuple[int, ...], op: Op) -> tuple[int, ...] | None:
-    """The model of the bank: balances; `write` moves one, `read` sees all."""
+    """Apply an operation to the bank model: `write` changes a balance, `read` sees all."""
     if op.kind == "read":
         return state if op.result is not None and op.result[1] == state else None
     account, change = op.args
     return tuple(b + change if n == account else b for n, b in enumerate(state))
 
 
-def _all(count: int, data: bytes) -> None:
+def _assert_full_write(count: int, data: bytes) -> None:
     assert count == len(data), "a short write"

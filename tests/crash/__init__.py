@@ -1,11 +1,11 @@
-"""Crash consistency: short sequences of operations, a crash at every persistence point.
+"""Crash consistency: short sequences of operations, with a crash at every persistence point.
 
 python -m tests.crash --help
 
-table      the fixed tree, the operations and their arguments, which sequences there are
-model      what may be there after a crash
-points     persistence points: where something has just become durable
-stem       one simulated cluster with the fixed tree, booted once
-crash      a case in a copy of the stem, and a copy of that for each crash
-command    the command line; progress that survives an interruption
+table      the initial tree, the operations and their arguments, and the sequences
+model      the states allowed after a crash
+points     persistence points: the instants at which a write becomes durable
+base       one simulated cluster with the initial tree, booted once
+crash      runs a case in a fork of the base cluster, and forks again for each crash
+command    the command line, with resumable progress
 """

@@ -1,12 +1,12 @@
-"""The command line: which cases, how many at once, and progress that survives an interruption.
+"""The command line of the crash tests: case selection, parallelism and resumable progress.
 
-    python -m tests.crash --length 1                      all sequences of one operation
-    python -m tests.crash --length 2 --progress FILE      all of two; begun again, it goes on
-    python -m tests.crash --length 2 --cases 0.02 --seed 7  a seeded part of them
+    python -m tests.crash --length 1                        all sequences of one operation
+    python -m tests.crash --length 2 --progress FILE        all of two; resumes if restarted
+    python -m tests.crash --length 2 --cases 0.02 --seed 7  a seeded sample of those
     python -m tests.crash --case "near: create A/new; append A/new 300" --point 7 --kind all --trace
 
-A line of the progress file is a case that was run to its end, with what was found; the commit it
-ran at is noted. Cases that failed are run again.
+Each line of the progress file records a completed case, its failures, and the commit that it ran
+at. Failed cases are run again.
 """
 
 from __future__ import annotations
@@ -30,40 +30,37 @@ from tests.sim.bugs import BUGS
 
 
 def main(arguments: list[str]) -> int:
-    """Run what was asked for; 1 when anything was found."""
-    chosen = _parser().parse_args(arguments)
-    if chosen.case:
-        cases = [Case.parse(text) for text in chosen.case]
-    else:
-        cases = list(sequences(chosen.length))
-    if chosen.list:
+    """Run the selected cases; return 1 if any failed."""
+    args = _parser().parse_args(arguments)
+    cases = [Case.parse(text) for text in args.case] if args.case else list(sequences(args.length))
+    if args.list:
         print(*cases, f"{len(cases)} cases", sep="\n")
         return 0
-    if not chosen.case:  # cheap and dear cases apart, so that all jobs end together
-        random.Random(chosen.seed).shuffle(cases)
-    cases = cases[: max(1, round(chosen.cases * len(cases)))]
-    tally = Tally(chosen.progress)
+    if not args.case:  # mix cheap and expensive cases, so that all jobs finish together
+        random.Random(args.seed).shuffle(cases)
+    cases = cases[: max(1, round(args.cases * len(cases)))]
+    tally = Tally(args.progress)
     cases = [case for case in cases if str(case) not in tally.done]
     print(f"{len(tally.done)} cases done before, {len(cases)} to do", flush=True)
 
     def choice(case: Case) -> Choice:
         def keep(point: int, kind: str) -> bool:
-            chance = random.Random(f"{chosen.seed}/{case}/{point}")
-            return chance.random() < chosen.share and (
-                not chosen.one_kind or chance.choice(kinds) == kind
+            chance = random.Random(f"{args.seed}/{case}/{point}")
+            return chance.random() < args.share and (
+                not args.one_kind or chance.choice(kinds) == kind
             )
 
-        kinds = tuple(chosen.kind or KINDS)
-        return Choice(point=chosen.point, kinds=kinds, show=chosen.trace, keep=keep)
+        kinds = tuple(args.kind or KINDS)
+        return Choice(point=args.point, kinds=kinds, show=args.trace, keep=keep)
 
-    if chosen.bug:
-        BUGS[chosen.bug].apply()
-    limit = time.monotonic() + 60 * chosen.minutes if chosen.minutes else None
+    if args.bug:
+        BUGS[args.bug].apply()
+    limit = time.monotonic() + 60 * args.minutes if args.minutes else None
     try:
-        for report in run(cases, choice, at_once=chosen.jobs, limit=limit):
+        for report in run(cases, choice, at_once=args.jobs, limit=limit):
             tally.take(report)
     except KeyboardInterrupt:
-        print("interrupted: begin again to go on")
+        print("interrupted: run the command again to resume")
     print(tally.text())
     return 1 if tally.found else 0
 
@@ -74,21 +71,21 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--case", action="append", help="only this sequence, as it is printed")
     parser.add_argument("--point", type=int, help="only this persistence point")
     parser.add_argument("--kind", action="append", choices=KINDS, help="only these crashes")
-    parser.add_argument("--cases", type=float, default=1.0, help="a seeded part of the cases")
-    parser.add_argument("--share", type=float, default=1.0, help="a seeded part of the points")
+    parser.add_argument("--cases", type=float, default=1.0, help="fraction of the cases to run")
+    parser.add_argument("--share", type=float, default=1.0, help="fraction of the points to test")
     parser.add_argument("--one-kind", action="store_true", help="one kind of crash at each point")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--minutes", type=float, help="stop after so long")
-    parser.add_argument("--progress", type=Path, help="keep what was done in this file")
+    parser.add_argument("--minutes", type=float, help="stop after this many minutes")
+    parser.add_argument("--progress", type=Path, help="record completed cases in this file")
     parser.add_argument("--trace", action="store_true", help="print every event after the crash")
-    parser.add_argument("--bug", choices=list(BUGS), help="switch a seeded bug on: it is found")
+    parser.add_argument("--bug", choices=list(BUGS), help="enable a seeded bug")
     parser.add_argument("--list", action="store_true", help="print the cases, run none")
     return parser
 
 
 class Tally:
-    """What was run and found."""
+    """The totals and failures of the cases run so far."""
 
     def __init__(self, progress: Path | None) -> None:
         self.progress = progress
@@ -107,7 +104,7 @@ class Tally:
                     self.done.add(entry["case"])
 
     def take(self, report: dict[str, Any]) -> None:
-        """Take one line of a stem."""
+        """Record one report from a worker process."""
         case = report["case"]
         lines = self._open.setdefault(case, [])
         if "why" in report:
@@ -136,7 +133,7 @@ class Tally:
                 print(self.text(), flush=True)
 
     def text(self) -> str:
-        """Sum up."""
+        """Return a one-line summary of the totals."""
         return (
             f"{self.cases} cases, {self.points} persistence points, {self.crashes} crashes in "
             f"{time.monotonic() - self._began:.0f} s; found: {len(self.found)}"
@@ -145,7 +142,7 @@ class Tally:
 
 def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
         ) -> Iterator[dict[str, Any]]:  # fmt: skip
-    """Run cases in stems of their own process; give their reports as they come."""
+    """Run cases in parallel worker processes and yield their reports as they arrive."""
     pipes: dict[int, tuple[int, bytearray]] = {}
     for number in range(min(at_once, len(cases))):
         share = cases[number::at_once]
@@ -173,7 +170,7 @@ def run(cases: list[Case], choice: Any, *, at_once: int, limit: float | None
                     del pipes[reader]
                     os.close(reader)
                     if os.waitpid(pid, 0)[1]:
-                        yield {"case": f"stem {pid}", "why": "it could not be booted, or died"}
+                        yield {"case": f"worker {pid}", "why": "failed to boot, or crashed"}
     finally:
         for pid, _ in pipes.values():
             os.killpg(pid, signal.SIGKILL)

@@ -1,11 +1,11 @@
-"""A case in a copy of the stem, and a copy of that for each crash at each persistence point.
+"""Runs a case in a fork of the base cluster, and forks again for every crash to test.
 
-Copies are processes made by fork: a simulated cluster is one thread and nothing of it is outside,
-so a copy goes on exactly as the original would have. The stem waits while its copy works, a case
-while its crash is recovered from.
+A simulated cluster is one thread without external state, so a forked child continues exactly as its
+parent would have. The base cluster waits while a case runs, and a case waits while one of its
+crashes is recovered.
 
-Kinds of crash: *client* (killed), *servers* (every node without power, nothing kept that was not
-synced; the client goes on and must finish), *all* (both).
+Crash kinds: *client* (killed), *servers* (all nodes lose power and all unsynced writes; the client
+keeps running and must finish), *all* (both).
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from tests.sim.machine import describe
 
 KINDS = ("client", "servers", "all")
 SETTLE_S = 1.0
-"""What a client has done is durable after so long (the flush timer)."""
+"""Time after which a client's changes are durable (the flush timer)."""
 HEAL_S = 60.0
 QUIET_S = 150.0
-"""A silent session is forgotten after 60 s, an orphan that nobody told of found after 60 more."""
+"""Quiescence timeout: 60 s to drop a silent session, and 60 s more to find its orphans."""
 LINE_MAX = 1500
-"""A report fits into what a pipe takes at once."""
+"""Longest failure message, so that a report fits into one atomic pipe write."""
 CASE_S = 900
 CRASH_S = 120
-"""Real seconds after which a copy is given up."""
+"""CPU seconds after which a forked child is aborted."""
 
 
 class Choice:
-    """Which crashes of a case are carried out."""
+    """Selects which crashes of a case are tested."""
 
     def __init__(
         self, *, point: int | None = None, kinds: tuple[str, ...] = KINDS, keep: Any = None,
@@ -52,10 +52,10 @@ class Choice:
         self.point = point
         self.kinds = kinds
         self.keep = keep
-        """`keep(point, kind)`: whether to crash there; None: everywhere."""
+        """`keep(point, kind)` returns whether to test that crash; None tests all."""
         self.show = show
 
-    def takes(self, point: int, kind: str) -> bool:
+    def selects(self, point: int, kind: str) -> bool:
         return (
             self.point in (None, point)
             and kind in self.kinds
@@ -63,8 +63,8 @@ class Choice:
         )
 
 
-def run_stem(orders: Any, report: Any) -> None:
-    """Boot, then run `orders` (an iterator of (case, choice)), each in a copy; never returns."""
+def run_stem(cases: Any, report: Any) -> None:
+    """Boot the base cluster and run each (case, choice) in a fork; never returns."""
     points.install()
 
     async def main(clock: Any) -> None:
@@ -75,44 +75,44 @@ def run_stem(orders: Any, report: Any) -> None:
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
             await stem.boot(nursery)
-            for case, choice in orders:
-                running = Running(stem, case, choice, report)
-                if copied(CASE_S, running.ended):
-                    now.append(running)
+            for case, choice in cases:
+                running = CaseRun(stem, case, choice, report)
+                if in_child(CASE_S, running.ended):
+                    active.append(running)
                     await running.run()
-                    leave()
+                    exit_child()
                 report({"case": str(case), "done": True})
-            leave()
+            exit_child()
 
-    now: list[Running] = []
+    active: list[CaseRun] = []
     try:
         simulate(main, 1)
-    except BaseException as error:  # noqa: BLE001 - a copy must end here, whatever it met
-        for running in now:
-            running.say(f"the run ended: {describe(error)}")
-        leave(0 if now else 1)
+    except BaseException as error:  # noqa: BLE001 - a child must always exit here
+        for running in active:
+            running.report_failure(f"the run ended: {describe(error)}")
+        exit_child(0 if active else 1)
 
 
-def copied(limit_s: int, ended: Any) -> bool:
-    """Fork: true in the copy; in the original false, after `ended(status)` of the copy."""
+def in_child(limit_s: int, on_exit: Any) -> bool:
+    """Fork; return True in the child, and False in the parent after `ended(status)`."""
     sys.stdout.flush()
     pid = os.fork()
     if pid == 0:
-        signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)  # of its own work: others may be busy
+        signal.setitimer(signal.ITIMER_VIRTUAL, limit_s)  # CPU time, independent of machine load
         return True
     _, status = os.waitpid(pid, 0)
-    ended(status)
+    on_exit(status)
     return False
 
 
-def leave(status: int = 0) -> None:
-    """End this copy."""
+def exit_child(status: int = 0) -> None:
+    """Exit this forked process."""
     sys.stdout.flush()
     os._exit(status)
 
 
-class Running:
-    """One case, in a copy of the stem."""
+class CaseRun:
+    """The execution of one case in a fork of the base cluster."""
 
     def __init__(self, stem: Stem, case: Case, choice: Choice, report: Any) -> None:
         self.stem = stem
@@ -122,7 +122,7 @@ class Running:
         self.model = self._model()
         self.point = 0
         self.kind = ""
-        """The crash that this copy carries out; empty in the original."""
+        """The crash kind that this child tests; empty in the parent."""
         self.settled = False
         self.crashed = trio.Event()
         self.tried = 0
@@ -148,11 +148,11 @@ class Running:
         self._reached(inside=False)
         stem.go.set()
         with trio.move_on_after(HEAL_S):
-            await self._over()
+            await self._wait_for_end()
         if not self.kind:
             points.arm(None)
             if not stem.finished.is_set():
-                self.say("the operations did not end")
+                self.report_failure("the operations did not end")
             self.settled = True
             self._reached(inside=False)
             if not self.kind:
@@ -160,8 +160,8 @@ class Running:
                 return
         await self._recover()
 
-    async def _over(self) -> None:
-        """Wait until the case is over: done and flushed, or this copy has crashed."""
+    async def _wait_for_end(self) -> None:
+        """Wait until the case is finished and flushed, or this child has crashed."""
         async with trio.open_nursery() as nursery:
 
             async def crashed() -> None:
@@ -174,34 +174,34 @@ class Running:
             nursery.cancel_scope.cancel()
 
     def _reached(self, *, inside: bool = True) -> None:
-        """At a persistence point: make a copy for each kind of crash, which crashes there."""
+        """At a persistence point, fork one child per crash kind and crash it there."""
         if self.kind:
             return
         self.point += 1
         sent = self.stem.sent[CLIENT]
         for kind in self.choice.kinds:
             if kind == "client" and sent == self.sent and not self.settled:
-                continue  # it has sent nothing since the point before: the same crash
-            if not self.choice.takes(self.point, kind):
+                continue  # nothing sent since the previous point: an equivalent crash
+            if not self.choice.selects(self.point, kind):
                 continue
             self.tried += 1
-            if copied(CRASH_S, self.ended):
+            if in_child(CRASH_S, self.ended):
                 self.kind = kind
                 self._crash()
                 if inside and kind != "client":
-                    raise OSError(errno.EIO, "the power went")
+                    raise OSError(errno.EIO, "power failure")
                 return
         self.sent = sent
 
     def ended(self, status: int) -> None:
-        """Note how a copy ended."""
+        """Report a failure if a child exited with a nonzero status."""
         if status:
-            self.say(f"a copy's process ended with status {status}")
+            self.report_failure(f"a child process exited with status {status}")
 
-    def say(self, why: str) -> None:
+    def report_failure(self, why: str) -> None:
         self.report({"case": str(self.case), "point": self.point, "kind": self.kind, "why": why})
 
-    # --- in the copy that crashes
+    # --- in the crashing child
 
     def _crash(self) -> None:
         stem, cluster = self.stem, self.stem.cluster
@@ -219,46 +219,46 @@ class Running:
 
     async def _recover(self) -> None:
         stem, cluster = self.stem, self.stem.cluster
-        whys: list[str] = []
+        failures: list[str] = []
         if self.kind == "servers":
             with trio.move_on_after(HEAL_S) as scope:
                 await stem.finished.wait()
                 await stem.files.sync()
             if scope.cancelled_caught:
-                whys.append("the client did not finish once the servers were back")
+                failures.append("the client did not finish once the servers were back")
             self.acked = self.begun = len(self.case.ops)
         try:
             await cluster.whole(HEAL_S)
         except trio.TooSlowError:
-            whys.append(f"not healed: waits for {cluster.waits_for}")
+            failures.append(f"not healed: waits for {cluster.waits_for}")
         reader = cluster.new_client(READER)
 
         async def work(files: Any, _life: Any) -> None:
             try:
                 seen, data = await stem.look(files)
             except CfsError as error:
-                whys.append(f"cannot be read: {error!r}")
+                failures.append(f"cannot be read: {error!r}")
                 return
             why = self.model.judge(
                 seen, data, acked=self.acked, begun=self.begun,
                 settled=self.settled or self.kind == "servers",
             )  # fmt: skip
             if why is not None:
-                whys.append(why)
+                failures.append(why)
 
         with trio.move_on_after(HEAL_S) as scope:
             await cluster.client(reader, work)
         if scope.cancelled_caught:
-            whys.append("not everything could be read")
-        whys += [f"a client ended: {f}" for m in cluster.clients() for f in m.failures]
-        whys += await self._whole()
-        for why in whys:
-            self.say(why)
-        stem.trace.line(f"recovered: {whys or 'well'}")
-        leave()
+            failures.append("not everything could be read")
+        failures += [f"a client ended: {f}" for m in cluster.clients() for f in m.failures]
+        failures += await self._check_consistency()
+        for why in failures:
+            self.report_failure(why)
+        stem.trace.line(f"recovered: {failures or 'ok'}")
+        exit_child()
 
-    async def _whole(self) -> list[str]:
-        """Wait until nothing is under way; say what is then not whole."""
+    async def _check_consistency(self) -> list[str]:
+        """Wait for quiescence and return the consistency violations."""
         cluster = self.stem.cluster
         limit = trio.current_time() + QUIET_S
         why = checks.unsettled(cluster)
@@ -266,12 +266,12 @@ class Running:
             await trio.sleep(0.1)
             why = checks.unsettled(cluster)
         if why is not None:
-            return [f"not quiet: {why}"]
+            return [f"not quiescent: {why}"]
         return checks.tree(cluster) + checks.replicas(cluster) + cluster.watch.violations
 
 
 def to_pipe(writer: int) -> Any:
-    """Give a function that writes a report as one line of a pipe, whole."""
+    """Return a function that writes a report to a pipe as one atomic line."""
 
     def report(line: dict[str, Any]) -> None:
         if "why" in line:

@@ -1,10 +1,10 @@
-"""The model: a tree with hard links, and what of a sequence may be there after a crash.
+"""A model of a tree with hard links that decides which states may survive a crash.
 
-Promises (ARCHITECTURE.md): what survives a client is a prefix of its namespace operations, in its
-order; of each file's data operations a prefix; and no name of a file that came, or went from a file
-that stays, without the data written to that file before it. What was synced is in
-both prefixes. An operation counts as a whole or not at all. When only servers go, the client
-repeats: everything is there.
+The guarantees (ARCHITECTURE.md): after a client crash, a prefix of its namespace operations
+survives, and so does a prefix of each file's data operations. A link added to a file, or removed
+from a file that still exists, survives only with the data written to that file before. Synced
+changes are in both prefixes. Each operation is atomic. If only servers crash, the client retries
+and everything survives.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ DATA = frozenset({"write", "append", "overwrite", "fallocate", "truncate"})
 
 
 class Refused(Exception):
-    """The operation changes nothing: it fails."""
+    """A modelled operation failed and changed nothing."""
 
 
 @dataclasses.dataclass
@@ -34,7 +34,7 @@ Seen = dict[str, tuple[str, str, int]]
 
 
 class Tree:
-    """Names and inodes, with every state they were in."""
+    """The modelled directory entries and inodes, with all their past states."""
 
     def __init__(self) -> None:
         self.nodes: list[Node] = [Node("d")]
@@ -43,10 +43,10 @@ class Tree:
         self.versions: dict[int, list[tuple[int, bytes]]] = {}
         """The bytes of every file: (operations done, bytes)."""
         self.touched: list[tuple[int, ...]] = []
-        """The inodes that each operation is about; last the one that it names."""
+        """The inodes that each operation affects; the last one is its target."""
         self.kinds: list[str] = []
 
-    # --- making
+    # --- setup
 
     def new_directory(self) -> int:
         return self._new(Node("d"))
@@ -63,7 +63,7 @@ class Tree:
         self.nodes[parent].entries[name] = ino
 
     def find(self, path: str) -> int:
-        """Give the inode of a path. Raises Refused."""
+        """Return the inode of a path. Raises Refused."""
         ino = 0
         for name in path.split("/"):
             entries = self.nodes[ino].entries
@@ -73,14 +73,14 @@ class Tree:
         return ino
 
     def _parent(self, path: str) -> tuple[int, str]:
-        above, _, name = path.rpartition("/")
-        parent = self.find(above) if above else 0
+        prefix, _, name = path.rpartition("/")
+        parent = self.find(prefix) if prefix else 0
         if self.nodes[parent].kind != "d":
             raise Refused(path)
         return parent, name
 
     def begin(self) -> None:
-        """Take what is there as durable: the sequence begins."""
+        """Mark the current state as durable and start recording a sequence."""
         self.shapes = [self._shape()]
         self.versions = {n: [(0, node.data)] for n, node in enumerate(self.nodes)
                          if node.kind == "f"}  # fmt: skip
@@ -89,21 +89,21 @@ class Tree:
     def _shape(self) -> dict[int, dict[str, int]]:
         return {n: dict(node.entries) for n, node in enumerate(self.nodes) if node.kind == "d"}
 
-    # --- doing
+    # --- operations
 
     def apply(self, number: int, op: Any) -> None:
-        """Do an operation. Raises Refused, and has then done nothing."""
+        """Apply an operation to the model. Raises Refused without changing anything."""
         touched = getattr(self, "_" + op.kind)(number, *op.args)
         self.touched.append(touched)
         self.kinds.append(op.kind)
         self.shapes.append(self._shape())
         for ino, node in enumerate(self.nodes):
             if node.kind == "f":
-                known = self.versions.setdefault(ino, [])
-                if not known or known[-1][1] != node.data:
-                    known.append((len(self.kinds), node.data))
+                versions = self.versions.setdefault(ino, [])
+                if not versions or versions[-1][1] != node.data:
+                    versions.append((len(self.kinds), node.data))
 
-    def _made(self, path: str, kind: str) -> tuple[int, ...]:
+    def _add_entry(self, path: str, kind: str) -> tuple[int, ...]:
         parent, name = self._parent(path)
         if name in self.nodes[parent].entries:
             raise Refused(path)
@@ -112,13 +112,13 @@ class Tree:
         return parent, ino
 
     def _create(self, _number: int, path: str) -> tuple[int, ...]:
-        return self._made(path, "f")
+        return self._add_entry(path, "f")
 
     def _mkdir(self, _number: int, path: str) -> tuple[int, ...]:
-        return self._made(path, "d")
+        return self._add_entry(path, "d")
 
     def _symlink(self, _number: int, path: str) -> tuple[int, ...]:
-        return self._made(path, "l")
+        return self._add_entry(path, "l")
 
     def _file(self, path: str) -> Node:
         node = self.nodes[self.find(path)]
@@ -185,13 +185,13 @@ class Tree:
         ino = self.find(path)
         parent, name = self._parent(path)
         to, new_name = self._parent(new)
-        there = self.nodes[to].entries.get(new_name)
+        existing = self.nodes[to].entries.get(new_name)
         kind = self.nodes[ino].kind
-        if there == ino or (there is not None and "d" in (kind, self.nodes[there].kind)):
+        if existing == ino or (existing is not None and "d" in (kind, self.nodes[existing].kind)):
             raise Refused(new)
         del self.nodes[parent].entries[name]
         self.nodes[to].entries[new_name] = ino
-        return (parent, to, ino) if there is None else (parent, to, there, ino)
+        return (parent, to, ino) if existing is None else (parent, to, existing, ino)
 
     def _fsync(self, _number: int, path: str) -> tuple[int, ...]:
         self._file(path)
@@ -207,45 +207,46 @@ class Tree:
     def _sync(self, _number: int) -> tuple[int, ...]:
         return ()
 
-    # --- judging
+    # --- checking
 
     def judge(self, seen: Seen, bytes_of: dict[str, bytes], *, acked: int, begun: int,
               settled: bool) -> str | None:  # fmt: skip
-        """Say why what was found may not be; None when it may.
+        """Return why an observed state is not allowed after a crash, or None if it is.
 
-        `acked` operations had returned, `begun` had begun; `settled`: all of it is durable.
+        `acked` operations had returned and `begun` had started. `settled` means that all of them
+        are durable.
         """
         low = begun if settled else self._synced_names(acked)
-        whys = []
+        reasons = []
         for count in range(low, begun + 1):
             why = self._fits(count, seen, bytes_of, acked=acked, begun=begun, settled=settled)
             if why is None:
                 return None
-            whys.append(f"after {count}: {why}")
-        return "; ".join(whys)
+            reasons.append(f"after {count}: {why}")
+        return "; ".join(reasons)
 
     def _synced_names(self, acked: int) -> int:
-        """Give how many operations' names are durable because of syncs."""
+        """Return the length of the namespace prefix that syncs have made durable."""
         low = 0
         for number in range(acked):
-            kind, about = self.kinds[number], self.touched[number]
+            kind, inodes = self.kinds[number], self.touched[number]
             if kind == "sync":
                 low = number
             elif kind in ("fsync", "fdatasync", "fsyncdir"):
-                of = [n for n in range(number)
-                      if self.kinds[n] in NAMES and about[0] in self.touched[n]]  # fmt: skip
-                low = max([low, *(n + 1 for n in of)])
+                related = [n for n in range(number)
+                      if self.kinds[n] in NAMES and inodes[0] in self.touched[n]]  # fmt: skip
+                low = max([low, *(n + 1 for n in related)])
         return low
 
     def _synced_data(self, ino: int, count: int, acked: int) -> int:
-        """Give how many operations' data of a file must be there when `count` names are."""
+        """Return a file's shortest allowed data prefix, for a namespace prefix of `count`."""
         low = 0
         for number in range(max(acked, count)):
-            kind, about = self.kinds[number], self.touched[number]
+            kind, inodes = self.kinds[number], self.touched[number]
             synced = number < acked and (
-                kind == "sync" or (kind in ("fsync", "fdatasync") and about[0] == ino)
+                kind == "sync" or (kind in ("fsync", "fdatasync") and inodes[0] == ino)
             )
-            files = about[2:] if kind == "rename" else about[1:]
+            files = inodes[2:] if kind == "rename" else inodes[1:]
             named = number < count and kind in ("link", "rename", "unlink") and ino in files
             if synced or named:
                 low = number
@@ -274,11 +275,11 @@ class Tree:
         return None
 
     def paths(self, count: int) -> dict[str, int]:
-        """Give the inode of every path after so many operations."""
+        """Return the inode of every path after `count` operations."""
         return _paths(self.shapes[count])
 
     def seen(self, paths: dict[str, int]) -> Seen:
-        """Give what a reader of these paths would see."""
+        """Return the kind, first link and link count that a reader sees for each path."""
         first: dict[int, str] = {}
         links: dict[int, int] = {}
         for path, ino in sorted(paths.items()):
@@ -288,11 +289,11 @@ class Tree:
                        else 0) for path, ino in paths.items()}  # fmt: skip
 
 
-def _paths(shape: dict[int, dict[str, int]], ino: int = 0, above: str = "") -> dict[str, int]:
-    found = {}
+def _paths(shape: dict[int, dict[str, int]], ino: int = 0, prefix: str = "") -> dict[str, int]:
+    paths = {}
     for name, child in shape[ino].items():
-        path = f"{above}/{name}" if above else name
-        found[path] = child
+        path = f"{prefix}/{name}" if prefix else name
+        paths[path] = child
         if child in shape:
-            found |= _paths(shape, child, path)
-    return found
+            paths |= _paths(shape, child, path)
+    return paths

@@ -1,8 +1,8 @@
-"""Persistence points: the moments at which something of a simulated machine has become durable.
+"""Persistence points: the instants at which a simulated machine's write becomes durable.
 
-A point is right after a file's or a directory's sync that had something to sync, a whole file
-written, or a transaction of a state store. `armed(name)` is called there, inside the call that made
-it durable; it may end machines, and the call then fails as every later one of theirs does.
+A point follows each file or directory sync that had pending changes, each atomic file write, and
+each state store transaction. `armed()` is called there, inside the call that made the write
+durable. It may crash machines, in which case that call and all their later calls fail.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from tests.sim.disks import SimStore
 
 armed: Callable[[], None] | None = None
 count = 0
-"""Points reached so far, armed or not."""
+"""Number of persistence points reached so far, armed or not."""
 
 
 def arm(call: Callable[[], None] | None) -> None:
-    """Have `call` made at every point from now on; None: no more."""
+    """Set the callback for all future persistence points; None removes it."""
     globals()["armed"] = call
 
 
 def install() -> None:
-    """Watch the disks of this process."""
+    """Patch the simulated disks and stores to report persistence points."""
     file_sync, directory_sync, write = (
         memory.MemoryFile.sync, memory.MemoryDirectory.sync,
         SimStore.write,

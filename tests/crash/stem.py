@@ -1,8 +1,9 @@
-"""One simulated cluster with the fixed tree on it, booted once; a client that waits for a case.
+"""The base cluster of the crash tests: booted once, with a client waiting for a case.
 
-Three metadata nodes, three storage nodes, two shards. The layouts' directories are top-level names
-chosen so that *near* has both in one shard and *far* in two. The client has made and removed names
-in the near ones: they are delegated to it.
+It has three metadata nodes, three storage nodes, two shards and the initial tree. Each layout has
+two top-level directories, chosen so that *near* has both in one shard and *far* has them in
+different shards. The client has created and removed files in the near directories, so they are
+delegated to it.
 """
 
 from __future__ import annotations
@@ -29,13 +30,13 @@ CLIENT, READER = "client1", "reader"
 
 
 class Stem:
-    """The cluster, the places of the layouts, and the client's work."""
+    """The base cluster, the directories of its layouts, and the client that runs a case."""
 
     def __init__(self, clock: Any) -> None:
         self.clock = clock
         self.trace = Trace(clock)
         self.cluster = Cluster(seed="crash", shape=SHAPE, clock=clock, trace=self.trace)
-        self.places: dict[str, dict[str, bytes]] = {}
+        self.layouts: dict[str, dict[str, bytes]] = {}
         self.given = trio.Event()
         self.prepared = trio.Event()
         self.go = trio.Event()
@@ -47,18 +48,18 @@ class Stem:
         self.acked = 0
         self.files: Files
         self.sent: Counter[str] = Counter()
-        """Bytes sent, by who sent them."""
+        """Bytes sent, by machine name."""
         network = self.cluster.network
-        plain = network.sent
+        original = network.sent
 
         def sent(pipe: Any, piece: bytes) -> None:
             self.sent[pipe.source] += len(piece)
-            plain(pipe, piece)
+            original(pipe, piece)
 
         network.sent = sent  # type: ignore[method-assign]
 
     async def boot(self, nursery: trio.Nursery) -> None:
-        """Make all of it; on return nothing is under way."""
+        """Create the cluster, the tree and the client, and wait for quiescence."""
         await self.cluster.make(nursery)
         await self.cluster.client(self.cluster.new_client("operator"), self._prepare)
         machine = self.cluster.new_client(CLIENT)
@@ -77,7 +78,7 @@ class Stem:
 
     @staticmethod
     async def quiet() -> None:
-        """Wait until nothing has become durable for a while: nothing is under way."""
+        """Wait until no persistence point has occurred for `QUIET_S`."""
         with trio.fail_after(120):
             before = -1
             while before != points.count:
@@ -92,21 +93,21 @@ class Stem:
             homes[shard].append(name)
             if len(homes[0]) > 2 and homes[1]:
                 break
-        self.places = {
+        self.layouts = {
             "near": {"A": homes[0][0], "B": homes[0][1]},
             "far": {"A": homes[0][2], "B": homes[1][0]},
         }
-        for place in self.places.values():
-            await files.write_file(b"/%s/foo" % place["A"], FOO)
-            await files.write_file(b"/%s/bar" % place["A"], BAR)
-            foo = await files.walk(b"/%s/foo" % place["A"])
-            await files.link(foo.ino, (await files.walk(b"/" + place["B"])).ino, b"hard")
+        for layout in self.layouts.values():
+            await files.write_file(b"/%s/foo" % layout["A"], FOO)
+            await files.write_file(b"/%s/bar" % layout["A"], BAR)
+            foo = await files.walk(b"/%s/foo" % layout["A"])
+            await files.link(foo.ino, (await files.walk(b"/" + layout["B"])).ino, b"hard")
         await files.sync()
         await files.close()
 
     async def _warm(self, files: Files) -> None:
         for side in ("A", "B"):
-            path = b"/%s/warm" % self.places["near"][side]
+            path = b"/%s/warm" % self.layouts["near"][side]
             for _ in range(3):
                 await files.write_file(path, b"warm")
                 parent = await files.walk(path.rpartition(b"/")[0])
@@ -133,14 +134,14 @@ class Stem:
 
     def path(self, path: str) -> bytes:
         side, slash, rest = path.partition("/")
-        return b"/" + self.places[self.layout].get(side, side.encode()) + (slash + rest).encode()
+        return b"/" + self.layouts[self.layout].get(side, side.encode()) + (slash + rest).encode()
 
     async def _parent(self, files: Files, path: str) -> tuple[int, bytes]:
-        above, _, name = self.path(path).rpartition(b"/")
-        return (await files.walk(above or b"/")).ino, name
+        prefix, _, name = self.path(path).rpartition(b"/")
+        return (await files.walk(prefix or b"/")).ino, name
 
     async def operate(self, files: Files, number: int, op: Op) -> None:
-        """Do one operation as a program would, with paths and handles."""
+        """Run one operation as a program would, with paths and handles."""
         args: Any = op.args
         match op.kind:
             case "create":
@@ -192,33 +193,33 @@ class Stem:
         finally:
             await files.release(fh)
 
-    # --- looking
+    # --- inspection
 
     async def look(self, files: Files) -> tuple[dict[str, tuple[str, str, int]], dict[str, bytes]]:
-        """Give what is there now: see `tests.crash.model`."""
+        """Return the tree's current entries and file contents; see `tests.crash.model`."""
         names: dict[str, tuple[str, int, int]] = {}
         data: dict[str, bytes] = {}
-        top = {name: side for side, name in self.places[self.layout].items()}
+        top = {name: side for side, name in self.layouts[self.layout].items()}
         pending = [("", b"/")]
         while pending:
-            above, where = pending.pop()
-            for entry in await files.list_directory(where):
+            prefix, directory = pending.pop()
+            for entry in await files.list_directory(directory):
                 name = entry.name
-                if name in (b".", b"..") or (not above and name not in top):
+                if name in (b".", b"..") or (not prefix and name not in top):
                     continue
-                path = f"{above}/{name.decode()}" if above else top[name]
-                place = where.rstrip(b"/") + b"/" + name
-                attr = await files.lookup((await files.walk(where)).ino, name)
+                path = f"{prefix}/{name.decode()}" if prefix else top[name]
+                full_path = directory.rstrip(b"/") + b"/" + name
+                attr = await files.lookup((await files.walk(directory)).ino, name)
                 kind = {stat.S_IFDIR: "d", stat.S_IFLNK: "l"}.get(stat.S_IFMT(attr.mode), "f")
                 names[path] = kind, attr.ino, attr.nlink if kind == "f" else 0
                 if kind == "d":
-                    pending.append((path, place))
+                    pending.append((path, full_path))
                 elif kind == "f":
-                    data[path] = await files.read_file(place)
+                    data[path] = await files.read_file(full_path)
                     if len(data[path]) != attr.size:
                         raise AssertionError(f"{path}: size {attr.size}, {len(data[path])} bytes")
                 elif await files.readlink(attr.ino) != b"x":
-                    raise AssertionError(f"{path} leads elsewhere")
+                    raise AssertionError(f"symlink {path} has the wrong target")
         first: dict[int, str] = {}
         for path, (_, ino, _) in sorted(names.items()):
             first.setdefault(ino, path)

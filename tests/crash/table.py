@@ -1,14 +1,14 @@
-"""The fixed tree, the operations with their arguments, and which sequences of them there are.
+"""The initial tree, the operations with their arguments, and the sequences to test.
 
 The tree has two directories `A` and `B`, two files `A/foo` (inline) and `A/bar` (in segments), and
-one hard link `B/hard` to `A/foo`. It is there twice: *near*, both directories in one shard and
-delegated to the client, so that operations are carried out ahead; *far*, in two shards and new to
-the client, so that it asks, and operations over both directories are transactions.
+a hard link `B/hard` to `A/foo`. It exists in two layouts. In *near*, both directories are in one
+shard and delegated to the client, so operations are asynchronous. In *far*, they are in two shards
+and new to the client, so operations are RPCs, and those that span both directories are
+transactions.
 
-Folded: fresh names are interchangeable, so there is one in each directory; a sequence in which an
-operation changes nothing (the model refuses it) is left out; a sequence that ends with a read-only
-sync is kept, one that begins with it is the other operation alone; a sequence that touches `A`
-alone is run near only with one operation of both layouts kept.
+Redundant sequences are pruned. New names are interchangeable, so each directory has one. A sequence
+is omitted if the model refuses one of its operations. A sequence may end with a sync, but one that
+starts with a sync is equivalent to its other operations alone.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Op:
 
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """A sequence on one layout; `given` was done, and durable, before it began."""
+    """An operation sequence on one layout; its `given` operations are durable beforehand."""
 
     layout: str
     ops: tuple[Op, ...]
@@ -56,14 +56,14 @@ class Case:
         return Case(layout.strip(), tuple(Op.parse(piece) for piece in rest.split(";")))
 
     def given(self) -> tuple[Op, ...]:
-        """Give what must be done before: nothing can be removed from a tree that is full."""
+        """Return the setup operations: `rmdir B` needs the directory emptied first."""
         if self.ops[0].kind == "rmdir" and self.ops[0].args == ("B",):
             return (Op("unlink", ("B/hard",)),)
         return ()
 
 
 TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
-    # path; the bytes written follow from the operation's place in the sequence
+    # path; the data written depends on the operation's position in the sequence
     "create": (("A/new",), ("B/new",)),
     "write": (("A/foo", 4_000, 700), ("A/bar", 0, 70_000), ("A/new", 0, 900)),
     "append": (("A/foo", 200), ("A/bar", 20_000), ("A/new", 300)),
@@ -84,13 +84,13 @@ TABLE: dict[str, tuple[tuple[str | int, ...], ...]] = {
     "fdatasync": (("A/foo",), ("A/new",)),
     "sync": ((),),
 }  # fmt: skip
-"""Every operation with every set of arguments it is given; mmap-write is `test_mapped`'s."""
+"""All argument sets of each operation; `test_mapped` covers writes through mmap."""
 
 OPS = tuple(Op(kind, args) for kind, many in TABLE.items() for args in many)
 
 
 def sequences(length: int) -> Iterator[Case]:
-    """Give all cases of so many operations, in one order for ever."""
+    """Yield all cases with `length` operations, in a stable order."""
     for ops in itertools.product(OPS, repeat=length):
         if length > 1 and (ops[0].kind in SYNCS or (ops[0] == ops[1] and ops[0].kind in SYNCS)):
             continue
@@ -101,7 +101,7 @@ def sequences(length: int) -> Iterator[Case]:
 
 
 def _changes(ops: tuple[Op, ...]) -> bool:
-    """Tell whether every operation does something."""
+    """Return whether every operation of a sequence succeeds in the model."""
     tree = fixed()
     try:
         for op in Case("near", ops).given():
@@ -114,7 +114,7 @@ def _changes(ops: tuple[Op, ...]) -> bool:
 
 
 def fixed() -> Tree:
-    """Give the model of the fixed tree."""
+    """Return the model of the initial tree."""
     tree = Tree()
     tree.put("A", tree.new_directory())
     tree.put("B", tree.new_directory())
@@ -125,5 +125,5 @@ def fixed() -> Tree:
 
 
 def data_of(number: int, length: int) -> bytes:
-    """Give the bytes that the operation at that place writes."""
+    """Return the data written by the operation at position `number`."""
     return bytes((i * 11 + 101 * number + 17) % 256 for i in range(length))

@@ -1,8 +1,8 @@
-"""Crash consistency in CI: all sequences of one operation, a seeded part of those of two.
+"""Crash consistency in CI: all one-operation sequences and a sample of two-operation ones.
 
-Every persistence point of the first gets one kind of crash, drawn anew with each commit; those of
-two are the same cases and points always. `make crash` runs every kind at every point, of both
-lengths. mmap-write is in `tests/system/test_mapped.py`.
+In the former, every persistence point gets one crash kind, chosen by `seed`. The latter always use
+the same cases and points. `make crash` runs every kind at every point for both lengths. Writes
+through mmap are tested in `tests/system/test_mapped.py`.
 """
 
 import os
@@ -18,16 +18,16 @@ SEED = int(os.environ.get("CFS_CRASH_SEED", "7"))
 
 
 def seed():
-    """Give a seed that depends on the commit alone."""
-    shown = subprocess.run(
+    """Return `SEED`, or a seed derived from the commit hash if `SEED` is 0."""
+    result = subprocess.run(
         ["git", "rev-parse", "HEAD"],
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
-    return SEED or int(shown.stdout[:8] or "1", 16)
+    return SEED or int(result.stdout[:8] or "1", 16)
 
 
 def crash(*arguments, finds=False):
-    """Run crashes; give what was said. `finds`: something must be found."""
+    """Run the crash tester and return its output; `finds` expects it to find a failure."""
     command = [sys.executable, "-m", "tests.crash", "--seed", str(seed()), *arguments]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
     done = subprocess.run(
@@ -41,7 +41,7 @@ def test_all_sequences_of_one_operation():
     print(crash("--length", "1", "--one-kind"))
 
 
-def test_a_part_of_the_sequences_of_two_operations():
+def test_a_sample_of_the_sequences_of_two_operations():
     print(crash("--length", "2", "--cases", "0.02", "--share", "0.5", "--one-kind", "--seed", "11"))
 
 
@@ -56,51 +56,51 @@ def test_seeded_bugs_are_found(bug, case):
     assert "FOUND" in crash("--bug", bug, "--case", case, "--kind", "all", finds=True)
 
 
-def test_a_name_goes_from_a_file_that_stays_only_after_its_data():
+def test_unlinking_one_hard_link_is_ordered_after_the_files_data():
     crash("--case", "near: append A/foo 200; unlink A/foo", "--kind", "all")
 
 
-def judged(text, seen_after, *, acked, begun, settled=False):
-    """Judge the state that the first operations of a sequence lead to."""
+def verdict(text, seen_after, *, acked, begun, settled=False):
+    """Return the model's verdict on the state after the first `seen_after` operations."""
     case = Case.parse(text)
-    tree, found = fixed(), fixed()
+    tree, observed = fixed(), fixed()
     tree.begin()
     for number, op in enumerate(case.ops):
         tree.apply(number, op)
         if number < seen_after:
-            found.apply(number, op)
-    found.begin()
-    paths = found.paths(0)
-    data = {p: found.nodes[i].data for p, i in paths.items() if found.nodes[i].kind == "f"}
-    return tree.judge(found.seen(paths), data, acked=acked, begun=begun, settled=settled)
+            observed.apply(number, op)
+    observed.begin()
+    paths = observed.paths(0)
+    data = {p: observed.nodes[i].data for p, i in paths.items() if observed.nodes[i].kind == "f"}
+    return tree.judge(observed.seen(paths), data, acked=acked, begun=begun, settled=settled)
 
 
-def test_the_model_allows_prefixes_and_no_less_than_what_was_synced():
+def test_the_model_allows_only_prefixes_that_include_synced_changes():
     text = "near: create A/new; append A/new 300; fsync A/new; unlink A/foo"
-    assert judged(text, 0, acked=2, begun=3) is None
-    assert judged(text, 2, acked=3, begun=4) is None
-    assert judged(text, 4, acked=3, begun=4) is None
-    assert "lacks" in judged(text, 0, acked=3, begun=4)
-    assert "A/new has 0 bytes" in judged(text, 1, acked=3, begun=4)
-    assert judged(text, 2, acked=4, begun=4, settled=True) is not None
+    assert verdict(text, 0, acked=2, begun=3) is None
+    assert verdict(text, 2, acked=3, begun=4) is None
+    assert verdict(text, 4, acked=3, begun=4) is None
+    assert "lacks" in verdict(text, 0, acked=3, begun=4)
+    assert "A/new has 0 bytes" in verdict(text, 1, acked=3, begun=4)
+    assert verdict(text, 2, acked=4, begun=4, settled=True) is not None
 
 
-def test_the_model_wants_a_files_data_before_its_new_name():
+def test_the_model_requires_a_files_data_before_its_rename():
     text = "near: append A/foo 200; rename A/foo A/new"
     case = Case.parse(text)
-    tree, found = fixed(), fixed()
+    tree, observed = fixed(), fixed()
     tree.begin()
     for number, op in enumerate(case.ops):
         tree.apply(number, op)
-    found.apply(0, case.ops[1])  # the name alone
-    found.begin()
-    paths = found.paths(0)
-    data = {p: found.nodes[i].data for p, i in paths.items() if found.nodes[i].kind == "f"}
-    why = tree.judge(found.seen(paths), data, acked=2, begun=2, settled=False)
+    observed.apply(0, case.ops[1])  # only the rename
+    observed.begin()
+    paths = observed.paths(0)
+    data = {p: observed.nodes[i].data for p, i in paths.items() if observed.nodes[i].kind == "f"}
+    why = tree.judge(observed.seen(paths), data, acked=2, begun=2, settled=False)
     assert "A/new has 3000 bytes" in why
 
 
-def test_what_changes_nothing_is_folded():
+def test_sequences_with_failing_operations_are_pruned():
     cases = list(sequences(2))
     assert len(cases) == len(set(cases))
     assert Case("near", (Op("mkdir", ("A/new",)), Op("rmdir", ("A/new",)))) in cases
@@ -111,4 +111,4 @@ def test_what_changes_nothing_is_folded():
         fixed().apply(0, Op("rmdir", ("A",)))
     except Refused:
         return
-    raise AssertionError("a full directory was removed")
+    raise AssertionError("a non-empty directory was removed")

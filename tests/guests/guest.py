@@ -51,7 +51,7 @@ class Guest:
         self._init = 0
         _mount_root(directory, image)
         hosts = "".join(
-            f"{address} {one}.example {one}\n" for one, address in wires.address.items()
+            f"{address} {host}.example {host}\n" for host, address in wires.address.items()
         )
         self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
         self.write("/etc/hostname", f"{name}\n")
@@ -193,11 +193,11 @@ def guests(
     directory.mkdir()
     with Guard(wires.space(""), directory), contextlib.ExitStack() as running:
         wires.make()
-        made = tuple(Guest(name, directory / name, image, wires) for name in names)
-        for guest in made:
+        machines = tuple(Guest(name, directory / name, image, wires) for name in names)
+        for guest in machines:
             running.callback(guest.cut_power)
             guest.boot()
-        yield made
+        yield machines
 
 
 def _mount_root(directory: Path, image: Path) -> None:

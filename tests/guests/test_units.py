@@ -46,12 +46,12 @@ finally:
 
 @pytest.fixture(scope="module")
 def guest(wheel, tmp_path_factory):
-    with guests(tmp_path_factory.mktemp("units") / "guests", "a") as (made,):
-        install(made, wheel)
-        made.run(INIT)
-        made.run(f"{JOIN}; findmnt -no FSTYPE /cfs >/root/type-after-join")
-        made.run("head -c 5M /dev/urandom >/root/data; cp /root/data /cfs/data; sync /cfs/data")
-        yield made
+    with guests(tmp_path_factory.mktemp("units") / "guests", "a") as (machine,):
+        install(machine, wheel)
+        machine.run(INIT)
+        machine.run(f"{JOIN}; findmnt -no FSTYPE /cfs >/root/type-after-join")
+        machine.run("head -c 5M /dev/urandom >/root/data; cp /root/data /cfs/data; sync /cfs/data")
+        yield machine
 
 
 @pytest.fixture
@@ -82,11 +82,11 @@ def fstab(guest):
 def assert_order(journal, *messages):
     """Assert that messages with these beginnings were first logged in this order."""
     logged = [entry["MESSAGE"] for entry in journal if isinstance(entry["MESSAGE"], str)]
-    found = [
+    positions = [
         next((n for n, line in enumerate(logged) if line.startswith(m)), None) for m in messages
     ]
-    assert None not in found, "\n".join(logged)
-    assert found == sorted(found), "\n".join(logged)
+    assert None not in positions, "\n".join(logged)
+    assert positions == sorted(positions), "\n".join(logged)
 
 
 def failures(journal):

@@ -1,32 +1,39 @@
-"""The simulator: whole clusters in one thread, on virtual time, from one seed.
+"""Deterministic simulator: complete clusters in one thread, on virtual time, from one seed.
 
 python -m tests.sim --help
 
-engine     virtual time, deterministic scheduling, frozen processes
-clocks     the time a machine tells
-network    byte streams between hosts, and what breaks
-disks      disks and stores that outlive a process
-homes      a node's own directory
-machine    one machine: its ports, its process's lives
-cluster    a whole cluster, kept running
-workload   what the clients do
-faults     what goes wrong, and when
-changes    nodes that join and leave, lost disks, snapshots, rebalance
-limits     quotas, and whether they hold
-versions   this version and the next one, side by side
-news       what the next version brings
-operator   commands to the root leader, from a machine of their own
-past       what snapshots show
-history    what clients did, and what of it may be gone
-linear     is there an order that a model explains
-models     the sequential models
-watch      invariants while a run goes on
-checks     what must hold at the end
-stored     fragments of everything that is referred to
-space      what is stored and not needed
-run        one run
-command    the command line; a process for each run
-kept       seeds that failed, made small
-bugs       seeded bugs that must be found
-trace      every event, hashed
+engine        virtual time, deterministic scheduling, frozen processes
+clocks        each machine's wall and monotonic clocks
+network       byte streams between hosts, and link faults
+disks         disks and key-value stores that outlive a process
+homes         in-memory node directories
+machine       one machine: its ports and its process restarts
+cluster       creates and supervises a cluster
+workload      the clients' operations
+races         clients that use inodes while they are being unlinked
+faults        fault schedules and fault injection
+changes       membership changes, lost disks, snapshots, rebalancing
+limits        quota changes and quota checks
+versions      two product versions in one process
+next_version  the features that the simulated next version adds
+upgrades      rolling upgrades and rollbacks
+operator      administrative commands to the root leader
+snapshots     adds the contents of snapshots to the history
+history       the record of client operations and their durability
+linear        the linearizability checker
+sketch        a faster linearizability check for file contents
+models        the sequential models
+explanations  requires an injected fault behind every error
+watch         invariants checked during a run
+checks        invariants checked after a run
+stored        checks that every referenced segment has all its fragments
+space         checks that unused space is reclaimed
+run           one run of one seed
+sites         a run with two replicating sites
+journals      scripted scenarios for fsync journals
+everyday      a fault-free run that detects buffers in reference cycles
+command       the command line and its process pool
+kept          minimised regression seeds
+bugs          seeded bugs that the simulator must detect
+trace         the hashed event trace
 """

@@ -1,7 +1,7 @@
-"""Seeded bugs: what the simulator must find. Switched on in a run's own process alone.
+"""Seeded bugs that the simulator must detect, enabled only in a run's own process.
 
-Each entry replaces a production function by a wrong one. `focus` names the faults that its seeds
-are drawn from (empty: the swarm's own choice), `plan` what the clients do more of.
+Each entry replaces a production function with a faulty one. `focus` lists the fault kinds to draw
+from (empty: the seed chooses), and `plan` overrides the clients' workload mix.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ CUTS = ("split", "one_way", "freeze", "bridge")
 
 @dataclasses.dataclass(frozen=True)
 class Bug:
-    """A wrong function, and where to look for what it does."""
+    """A seeded bug, with the faults and workload that expose it."""
 
     name: str
     what: str
@@ -75,7 +75,7 @@ class Bug:
     plan: dict[str, Any] = dataclasses.field(default_factory=dict)
     work_s: float = 0.0
     length_s: float = 0.0
-    """As in `Options`."""
+    """Duration of each fault; 0 lets the seed choose."""
     sites: bool = False
 
 
@@ -90,15 +90,15 @@ def bug(
     sites: bool = False,
     **plan: Any,
 ) -> Callable[[Callable[[], None]], Callable[[], None]]:
-    """Enter a function that switches a bug on."""
+    """Return a decorator that registers a function that enables a bug."""
 
-    def enter(apply: Callable[[], None]) -> Callable[[], None]:
+    def register(apply: Callable[[], None]) -> Callable[[], None]:
         BUGS[apply.__name__] = Bug(
             apply.__name__, what, apply, focus, plan, work_s, length_s, sites
         )
         return apply
 
-    return enter
+    return register
 
 
 # --- durability of metadata
@@ -117,20 +117,20 @@ def wal_not_synced() -> None:
     Wal._put = put  # type: ignore[method-assign]
 
 
-@bug("what a failed sync left in memory is taken for what the disk has", "sync_error")
+@bug("the page cache is trusted after a failed sync", "sync_error")
 def page_cache_trusted() -> None:
     MemoryFile.read_stored = MemoryFile.pread  # type: ignore[method-assign]
 
 
 @bug("a follower acknowledges before its save is durable", "power_lagging", tree=0)
 def acknowledged_before_saved() -> None:
-    plain = meta_group.Group._defer
+    original = meta_group.Group._defer
 
     def defer(self: Any, number: int, effect: Any) -> None:
         if type(effect) is raft.Send:
             self._host.outbox.add(effect.message)
         else:
-            plain(self, number, effect)
+            original(self, number, effect)
 
     meta_group.Group._defer = defer  # type: ignore[method-assign]
 
@@ -144,11 +144,11 @@ def committed_by_one() -> None:
 
 @bug("the vote is not persisted", "votes")
 def vote_forgotten() -> None:
-    plain = LogWriter.save
+    original = LogWriter.save
 
     def save(self: Any, group: Any, save_: Any) -> None:
         state = msgspec.structs.replace(save_.state, vote=0)
-        plain(self, group, msgspec.structs.replace(save_, state=state))
+        original(self, group, msgspec.structs.replace(save_, state=state))
 
     LogWriter.save = save  # type: ignore[method-assign]
 
@@ -160,7 +160,7 @@ def tail_kept() -> None:
 
 @bug("a flush to the state store leaves out every eighth record", *POWER)
 def flush_leaves_out() -> None:
-    plain = State.commit_flush
+    original = State.commit_flush
 
     def commit_flush(self: Any) -> None:
         store = self.store
@@ -173,7 +173,7 @@ def flush_leaves_out() -> None:
 
         self.store = Lossy()
         try:
-            plain(self)
+            original(self)
         finally:
             self.store = store
 
@@ -182,12 +182,12 @@ def flush_leaves_out() -> None:
 
 @bug("replicas apply differently: one node's clock enters the state")
 def apply_not_deterministic() -> None:
-    plain = links.change_entries
+    original = links.change_entries
 
     def change_entries(draft: Any, ino: int, **rest: Any) -> Any:
         from tests.sim.engine import CURRENT  # noqa: PLC0415
 
-        attr = plain(draft, ino, **rest)
+        attr = original(draft, ino, **rest)
         inode = draft.find(ino)
         mark = CURRENT.get().serial
         draft.set_inode(ino, msgspec.structs.replace(inode, generation=inode.generation + mark))
@@ -204,7 +204,7 @@ def lease_not_judged() -> None:
     meta_group.Group.readable = lambda self: self.is_leader  # type: ignore[method-assign]
 
 
-@bug("the leader's lease never ends", *CUTS)
+@bug("the leader's lease never expires", *CUTS)
 def lease_endless() -> None:
     Leadership.lease_holds = lambda self: True  # type: ignore[method-assign]
 
@@ -220,20 +220,20 @@ def recall_dropped() -> None:
 
 @bug("read leases are not recalled, only write leases")
 def readers_not_recalled() -> None:
-    plain = Recalls._holders
+    original = Recalls._holders
 
     def holders(self: Any, inos: Any, but: int, *, readers: bool) -> Any:
-        return plain(self, inos, but, readers=False)
+        return original(self, inos, but, readers=False)
 
     Recalls._holders = holders  # type: ignore[method-assign]
 
 
-@bug("a recall is answered before the client has flushed and forgotten")
+@bug("a recall is acknowledged before the client has flushed and invalidated")
 def recall_answered_early() -> None:
-    plain = ClientRecalls._give_back
+    original = ClientRecalls._give_back
 
     async def give_back(self: Any, ino: int) -> None:
-        self._client.nursery.start_soon(plain, self, ino)
+        self._client.nursery.start_soon(original, self, ino)
         await trio.lowlevel.checkpoint()
 
     ClientRecalls._give_back = give_back  # type: ignore[method-assign]
@@ -245,7 +245,7 @@ def trusts_for_ever() -> None:
     Session.trusted = lambda self, shard: shard in self._shards  # type: ignore[method-assign]
 
 
-@bug("a session's leases are given away before the client knows", "client_cut", "client_freeze")
+@bug("a session expires on the server earlier than on the client", "client_cut", "client_freeze")
 def expired_too_early() -> None:
     leases.Session.trusted_until = lambda self: self.renewed_at  # type: ignore[method-assign]
 
@@ -265,41 +265,41 @@ def no_grace() -> None:
 
 @bug("a repeated request is applied again", "break", "break_all", "kill", "one_way", tree=8)
 def applied_twice() -> None:
-    plain = sessions.run
+    original = sessions.run
 
     def run(draft: Any, command: Any) -> Any:
         before = sessions.answer
         sessions.answer = lambda kv, session, seq: None
         try:
-            return plain(draft, command)
+            return original(draft, command)
         finally:
             sessions.answer = before
 
     for _name, value in list(vars(shard).items()):
         if isinstance(value, dict):
             for key, function in list(value.items()):
-                if function is plain:
+                if function is original:
                     value[key] = run
     sessions.run = run
 
 
 @bug("a decided transaction is finished in one shard only", tree=8, bases=3, file=0)
 def finished_in_part() -> None:
-    plain = transactions.finish
+    original = transactions.finish
 
     def finish(draft: Any, command: Any) -> Any:
         if command.commit:
             part = transactions.intent(draft, command.txid)
             if part is not None and part.steps:
                 cut = type(command)(txid=command.txid, commit=False, token=command.token)
-                plain(draft, cut)
+                original(draft, cut)
                 return Finished()
-        return plain(draft, command)
+        return original(draft, command)
 
     for value in list(vars(shard).values()):
         if isinstance(value, dict):
             for key, function in list(value.items()):
-                if function is plain:
+                if function is original:
                     value[key] = finish
 
 
@@ -310,7 +310,7 @@ def transaction_locks_ignored() -> None:
         setattr(meta_locks, name, lambda *_a, **_k: None)
 
 
-@bug("the ancestors of a rename's target are not looked at", tree=8, file=0)
+@bug("the ancestors of a rename's target are not checked", tree=8, file=0)
 def no_ancestry() -> None:
     async def ancestry(_space: Any, _ino: int, _moved: int) -> list[Any]:
         await trio.lowlevel.checkpoint()
@@ -320,35 +320,35 @@ def no_ancestry() -> None:
     renaming._check_ancestry = lambda *_a: None
 
 
-@bug("rmdir does not look whether the directory is empty", tree=8, file=0)
+@bug("rmdir does not check that the directory is empty", tree=8, file=0)
 def rmdir_not_empty() -> None:
     namespace.check_empty = lambda *_a: None
 
 
-@bug("a new name does not count as a link", tree=8, file=0)
+@bug("a hard link does not raise the link count", tree=8, file=0)
 def link_not_counted() -> None:
-    plain = links.change_links
+    original = links.change_links
 
     def change_links(draft: Any, ino: int, by: int, *more: Any, **rest: Any) -> Any:
-        return plain(draft, ino, min(0, by), *more, **rest)
+        return original(draft, ino, min(0, by), *more, **rest)
 
     links.change_links = change_links
 
 
-@bug("inodes without a name are not given to the reaper", tree=8, file=0)
+@bug("unlinked inodes are not passed to the reaper", tree=8, file=0)
 def removed_not_reaped() -> None:
-    plain = mutation.Mutations._after
+    original = mutation.Mutations._after
 
-    def after(self: Any, led: Any, session: Any, ops: Any, answers: Any, gone: Any) -> None:
-        kept = led.orphaned
-        led.orphaned = lambda ino, **_: None
+    def after(self: Any, leader: Any, session: Any, ops: Any, answers: Any, gone: Any) -> None:
+        saved = leader.orphaned
+        leader.orphaned = lambda ino, **_: None
         try:
-            plain(self, led, session, ops, answers, gone)
+            original(self, leader, session, ops, answers, gone)
         finally:
-            led.orphaned = kept
+            leader.orphaned = saved
 
     mutation.Mutations._after = after  # type: ignore[method-assign]
-    reaper._rescan = lambda _led, _before: set()  # it would find them after a minute
+    reaper._rescan = lambda _leader, _before: set()  # a rescan would find them after a minute
 
 
 @bug("an inode can be pinned while it is being reclaimed", "collect", racers=3)
@@ -356,7 +356,7 @@ def pinned_while_reclaimed() -> None:
     led.LedShard.check_pinnable = lambda *_: None  # type: ignore[method-assign]
 
 
-# --- order and durability of what clients do
+# --- ordering and durability of client operations
 
 
 @bug("fsync does not wait for the file's bytes", "client_kill", *POWER, file=8)
@@ -386,9 +386,9 @@ def renamed_before_bytes() -> None:
     Writeback.commit_ahead = lambda self, file, *, awaited: True  # type: ignore[method-assign]
 
 
-@bug("an append uses the size of a moment ago", file=9)
+@bug("an append uses a stale file size", file=9)
 def append_stale() -> None:
-    plain = contents.Contents.write
+    original = contents.Contents.write
 
     async def write(self: Any, fh: int, offset: int, data: bytes) -> int:
         handle = self.handles.handle(fh)
@@ -396,10 +396,10 @@ def append_stale() -> None:
             offset = handle.file.size
             flags, handle.flags = handle.flags, handle.flags & ~contents._APPEND
             try:
-                return await plain(self, fh, offset, data)
+                return await original(self, fh, offset, data)
             finally:
                 handle.flags = flags
-        return await plain(self, fh, offset, data)
+        return await original(self, fh, offset, data)
 
     contents.Contents.write = write  # type: ignore[method-assign]
 
@@ -409,7 +409,7 @@ def locks_never_conflict() -> None:
     file_locks.overlaps = lambda *_a, **_k: False
 
 
-@bug("a session that ends keeps the client sure of its locks", "client_cut", "client_freeze",
+@bug("a client trusts its locks after its session has expired", "client_cut", "client_freeze",
      work_s=9.0, length_s=6.0, lock=9, holds=0.4)  # fmt: skip
 def locks_kept() -> None:
     Session.trusted = lambda self, shard: True  # type: ignore[method-assign]
@@ -426,10 +426,10 @@ def fragment_not_synced() -> None:
 @bug("a segment counts as durable when a fragment failed", "full", "power", "split",
      "io_error", file=9, large=0.8)  # fmt: skip
 def fragments_missing() -> None:
-    plain = Sender._store
+    original = Sender._store
 
     async def store(self: Any, *args: Any, **rest: Any) -> bool:
-        await plain(self, *args, **rest)
+        await original(self, *args, **rest)
         return True
 
     Sender._store = store  # type: ignore[method-assign]
@@ -439,10 +439,10 @@ def fragments_missing() -> None:
      work_s=6.0, length_s=5.0, swap=9, large=1.0, same=1.0, tree=0, file=0, workers=3,
      grace_s=0.0)  # fmt: skip
 def deleted_early() -> None:
-    plain = Collector._condemn
+    original = Collector._condemn
 
     async def condemn(self: Any, record: Any) -> list[bytes]:
-        await plain(self, record)
+        await original(self, record)
         return list(record.segments)
 
     Collector._condemn = condemn  # type: ignore[method-assign]
@@ -453,13 +453,13 @@ def never_compacted() -> None:
     Compactor._due = lambda self: []  # type: ignore[method-assign]
 
 
-@bug("an extent that is switched keeps its place in the old segment", "snapshot", file=9, large=1.0,
+@bug("a relocated extent keeps its offset from the old segment", "snapshot", file=9, large=1.0,
      tree=0, swap=4, work_s=5.0)  # fmt: skip
 def relocated_wrongly() -> None:
-    plain = relocation._changed
+    original = relocation._changed
 
     def changed(segment: bytes, refs: Any, tile: Any) -> Any:
-        new = plain(segment, refs, tile)
+        new = original(segment, refs, tile)
         if new is tile:
             return tile
         return msgspec.structs.replace(new, at=min(tile.at, new.segment_length - new.stored))
@@ -467,15 +467,15 @@ def relocated_wrongly() -> None:
     relocation._changed = changed
 
 
-@bug("what cannot be read is given as zeroes", "slow_link", "slow_disk", "stall", file=9,
+@bug("unreadable data is returned as zeroes", "slow_link", "slow_disk", "stall", file=9,
      large=0.8)  # fmt: skip
 def zeroes_for_missing() -> None:
-    plain = Fetcher.read
+    original = Fetcher.read
 
     async def read(self: Any, extents: Any, offset: int, length: int) -> bytes:
         with trio.move_on_after(0.02):
             try:
-                return await plain(self, extents, offset, length)
+                return await original(self, extents, offset, length)
             except CfsError:
                 pass
         return bytes(length)
@@ -489,8 +489,18 @@ def condemned_accepted() -> None:
     collection.check_segments = lambda *_a: None
 
 
-@bug("wall clocks judge leases", "clock_jump", "split", work_s=9.0, length_s=6.0, file=9, tree=0,
-     swap=0, files=3, readers=3)  # fmt: skip
+@bug(
+    "leases are timed by wall clocks",
+    "clock_jump",
+    "split",
+    work_s=9.0,
+    length_s=6.0,
+    file=9,
+    tree=0,
+    swap=0,
+    files=3,
+    readers=3,
+)
 def wall_clock_leases() -> None:
     def now_ms(self: Any) -> int:
         from tests.sim.engine import CURRENT  # noqa: PLC0415
@@ -509,7 +519,7 @@ LOGS: dict[str, Any] = {"file": 9, "tree": 0, "swap": 0, "large": 0.0, "files": 
 
 @bug("a new leader does not ask others for their journal records", "journal", **LOGS)
 def journals_not_collected() -> None:
-    async def collect(self: Any, _ask: Any) -> Any:
+    async def collect(self: Any, _call: Any) -> Any:
         return list(self._records())
 
     replayer.Replayer._collect = collect  # type: ignore[method-assign]
@@ -539,11 +549,11 @@ def unknown_field_dropped() -> None:
 def unknown_entry_applied() -> None:
     levels.needed = lambda _message: levels.OLDEST
     news.known = lambda *_: True
-    plain = shard.Shard.apply
+    original = shard.Shard.apply
 
     def apply(self: Any, kv: Any, index: int, command: bytes) -> Any:
         try:
-            return plain(self, kv, index, command)
+            return original(self, kv, index, command)
         except levels.Newer:
             return []
 
@@ -553,17 +563,17 @@ def unknown_entry_applied() -> None:
 # --- two sites
 
 
-@bug("a site that follows calls nothing back before it shows another moment", sites=True)
+@bug("a secondary recalls no leases before it applies a recovery point", sites=True)
 def moments_not_recalled() -> None:
-    async def draw(self: Any, _led: Any) -> None:
+    async def draw(self: Any, _leader: Any) -> None:
         self.drawn = True
 
     Curtain.draw = draw  # type: ignore[method-assign]
 
 
-@bug("shards are marked one after another while writers go on", sites=True)
+@bug("shards are marked one at a time while writes continue", sites=True)
 def moment_not_held() -> None:
-    async def hold(self: Any, _led: Any, epoch: int) -> None:
+    async def hold(self: Any, _leader: Any, epoch: int) -> None:
         self.epoch = epoch
 
     async def remember(self: Any, number: int) -> None:
@@ -573,7 +583,7 @@ def moment_not_held() -> None:
     Freezer.hold, Freezer.remember = hold, remember  # type: ignore[method-assign]
 
 
-@bug("a site that was taken over goes on writing", sites=True)
+@bug("the old primary keeps accepting writes after a failover", sites=True)
 def taken_over_unheard() -> None:
     async def stop(*_: Any) -> None:
         await trio.lowlevel.checkpoint()

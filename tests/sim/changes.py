@@ -1,7 +1,7 @@
-"""What an operator does, and what is replaced, while clients work: kinds of `faults`.
+"""Fault kinds that change the cluster while clients work; see `faults`.
 
-Nodes of both roles join and leave, a disk or a whole storage node is lost for good, what a metadata
-node keeps is damaged, data is rebalanced, snapshots are taken.
+Nodes of both roles join and leave, a disk or a storage node is lost permanently, a metadata node's
+data is corrupted, data is rebalanced, and snapshots are taken.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from tests.sim.upgrades import Upgrades
 
 STORAGES_MAX = 10
 METAS_MAX = 7
-METAS_KEPT = 3
-"""With fewer nothing can be drained from one."""
-IN_DOUBT_S = 20.0
-"""How long damage waits for nodes that are down, or may have lost something, to be back."""
+METAS_MIN = 3
+"""A metadata node can be drained only if this many remain."""
+RECOVERY_WAIT_S = 20.0
+"""Longest wait for offline or recovering metadata nodes before injecting corruption."""
 PROFILES = ((1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (3, 2), (4, 2))
-GONE_S = 150.0
-"""How long an operator waits until all that a lost node held is elsewhere."""
+REMOVAL_TIMEOUT_S = 150.0
+"""How long the operator waits for a lost node's data to be rebuilt elsewhere."""
 
 
 class Changes:
@@ -52,13 +52,13 @@ class Changes:
                 await self.operator.job("rebalance")
 
     async def _leave(self, chance: random.Random, length: float) -> None:
-        """Drain a storage node and take it away; it stays if there would be too few."""
+        """Drain and remove a storage node, unless too few would remain."""
         del length
         async with self._leaving:
-            await self._emptied(chance.choice(self.cluster.storages()))
+            await self._drain_and_remove(chance.choice(self.cluster.storages()))
 
-    async def _emptied(self, machine: Any) -> None:
-        """Drain a node, remove it and end it; it stays where that is refused."""
+    async def _drain_and_remove(self, machine: Any) -> None:
+        """Drain, remove and stop a node; keep it if the cluster refuses."""
         state = await self.operator.job("drain", node=machine.name)
         if state.startswith("not started"):
             return
@@ -75,7 +75,7 @@ class Changes:
             await self.operator.command("drain_undo", node=machine.name)
         except CfsError as error:
             self.cluster.trace.line(f"drain not undone: {error}")
-            if "there is no node" in str(error):  # it was removed, only nobody heard so
+            if "there is no node" in str(error):  # removed, but the response was lost
                 self.cluster.take_away(machine)
 
     async def _meta_join(self, chance: random.Random, length: float) -> None:
@@ -85,19 +85,19 @@ class Changes:
             await self.cluster.admit("meta", f"newmeta{self._joined}")
 
     async def _meta_leave(self, chance: random.Random, length: float) -> None:
-        """Drain a metadata node and take it away, after another has come if it would be missed."""
+        """Drain and remove a metadata node, adding another first if too few would remain."""
         async with self._leaving:
-            if len(self.cluster.metas()) <= METAS_KEPT:
+            if len(self.cluster.metas()) <= METAS_MIN:
                 await self._meta_join(chance, length)
-                await trio.sleep(2.0)  # until it is in
-            await self._emptied(chance.choice(self.cluster.metas()))
+                await trio.sleep(2.0)  # wait for the join
+            await self._drain_and_remove(chance.choice(self.cluster.metas()))
 
     async def _meta_damage(self, chance: random.Random, length: float) -> None:
-        """Damage or lose what one metadata node keeps, once a run; `Cluster` has it rebuilt."""
+        """Corrupt or erase one metadata node's data, once per run; `Cluster` rebuilds it."""
         if self.counts["metadata disks damaged"]:
             return
-        with trio.move_on_after(IN_DOUBT_S) as late:
-            while self._in_doubt():  # noqa: ASYNC110 - what others do
+        with trio.move_on_after(RECOVERY_WAIT_S) as late:
+            while self._meta_recovering():  # noqa: ASYNC110 - polls other tasks
                 await trio.sleep(0.1)
         if late.cancelled_caught or self.counts["metadata disks damaged"]:
             return  # another may have been damaged meanwhile
@@ -113,15 +113,15 @@ class Changes:
             machine.rot(chance)
         await self._down([machine], length)
 
-    def _in_doubt(self) -> bool:
-        """Tell whether a metadata node is down, or may have lost what it acknowledged."""
+    def _meta_recovering(self) -> bool:
+        """Return whether a metadata node is down or may have lost acknowledged writes."""
         return self.tearing > 0 or any(
             meta.node is None or any(g.doubtful for g in meta.node.host.groups.values())
             for meta in self.cluster.metas()
         )
 
     async def _storage_out(self, chance: random.Random, length: float) -> None:
-        """Lose a storage node for good; an operator replaces it if need be, and forgets it."""
+        """Lose a storage node permanently, replace it if necessary, and remove it."""
         del length
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
@@ -132,23 +132,23 @@ class Changes:
         self.cluster.lose(machine)
         if len(self.cluster.storages()) < self.cluster.profile.total:
             await self._join(chance, 0.0)
-        with trio.move_on_after(GONE_S):
+        with trio.move_on_after(REMOVAL_TIMEOUT_S):
             while True:
                 try:
                     await self.operator.command("node_remove", node=machine.name)
-                except NotFound:  # it was removed, only nobody heard so
+                except NotFound:  # removed, but the response was lost
                     pass
                 except CfsError:
                     if len(self.cluster.storages()) < self.cluster.profile.total:
                         await self._join(chance, 0.0)  # another left meanwhile
                     await trio.sleep(1.0)
                     continue
-                self.counts["storage nodes forgotten"] += 1
+                self.counts["lost storage nodes removed"] += 1
                 return
         raise AssertionError(f"{machine.name} is out and could not be removed")
 
     async def _disk_lost(self, chance: random.Random, length: float) -> None:
-        """Give a storage node an empty disk in place of the one it had."""
+        """Replace a storage node's disk with an empty one."""
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
             return
@@ -157,7 +157,7 @@ class Changes:
         self.counts["disks lost"] += 1
         machine.cut_power(None)
         machine.lose_disk()
-        machine.swapped = bool(machine.notes)  # else it had none yet
+        machine.swapped = bool(machine.notes)  # false if no disk was recorded yet
         await self._down([machine], length)
 
     async def _rebalance(self, chance: random.Random, length: float) -> None:
@@ -165,16 +165,16 @@ class Changes:
         await self.operator.job("rebalance")
 
     async def _profile(self, chance: random.Random, length: float) -> None:
-        """Change the erasure profile, and have what is stored brought to it."""
+        """Change the erasure profile and re-encode the stored data."""
         del length
         async with self._leaving:
-            room = len(self.cluster.storages())
-            data, parity = chance.choice([p for p in PROFILES if sum(p) <= room])
+            node_count = len(self.cluster.storages())
+            data, parity = chance.choice([p for p in PROFILES if sum(p) <= node_count])
             self.cluster.parities.add(parity)
             try:
                 await self.operator.command("profile_set", data=data, parity=parity)
             except CfsError as error:
-                self.cluster.trace.line(f"no other profile: {error}")
+                self.cluster.trace.line(f"profile not changed: {error}")
             else:
                 await self.operator.job("reencode")
 
@@ -189,7 +189,7 @@ class Changes:
             await self.upgrades.upgrade(chance)
 
     async def _level(self, chance: random.Random, length: float) -> None:
-        """Raise the level to what all software knows."""
+        """Raise the feature level to the highest that all processes support."""
         del length
         async with self._leaving:
             await self.upgrades.finish(chance)

@@ -1,6 +1,7 @@
-"""The clocks of a machine: one that people set, one that only goes on. Both drift, neither is true.
+"""A machine's simulated wall clock and monotonic clock, both of which drift.
 
-The monotonic clock begins anywhere at each boot; what is kept of it, or told to others, is wrong.
+The monotonic clock starts at a random value on each boot, so storing its readings or sending them
+to another machine gives wrong results.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any
 
 EPOCH_NS = 1_700_000_000 * 10**9
 DRIFT_MAX = 0.02
-"""Forty times what a bad quartz does, less than the product's margins (`MARGIN_MS` of a term)."""
+"""Largest clock drift: 40 times that of a bad quartz, but within the lease `MARGIN_MS`."""
 UPTIME_S = 1000.0
 
 
@@ -32,22 +33,22 @@ class Monotonic:
 
     def __init__(self) -> None:
         self._at = 0.0
-        self._told = 0.0
+        self._boot_reading = 0.0
         self.rate = 1.0
 
     def boot(self, now: float, chance: random.Random, drift: float) -> None:
-        """Begin to count anew, from anywhere, too fast or too slow by up to `drift`."""
+        """Restart the clock at a random value, fast or slow by up to `drift`."""
         self._at = now
-        self._told = UPTIME_S * chance.random()
+        self._boot_reading = UPTIME_S * chance.random()
         self.rate = 1.0 + drift * (2 * chance.random() - 1)
 
     def told(self, now: float) -> float:
-        """Give what the clock shows at a true time."""
-        return self._told + (now - self._at) * self.rate
+        """Return the clock's reading at the true time `now`."""
+        return self._boot_reading + (now - self._at) * self.rate
 
-    def true(self, told: float) -> float:
-        """Give the first true time at which the clock shows as much."""
-        now = self._at + (told - self._told) / self.rate
-        while self.told(now) < told:
+    def true(self, reading: float) -> float:
+        """Return the earliest true time at which the clock reaches a reading."""
+        now = self._at + (reading - self._boot_reading) / self.rate
+        while self.told(now) < reading:
             now = math.nextafter(now, math.inf)
         return now

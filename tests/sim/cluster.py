@@ -1,8 +1,8 @@
-"""A whole cluster on simulated machines: made, grown, and kept running as systemd would.
+"""Creates a cluster on simulated machines and restarts its processes as systemd would.
 
-The first metadata node makes the cluster (genesis); the others are admitted by the root leader's
-state machine, without certificates: TLS is the transport port's affair. A process that ends by
-itself is started again after a pause; why it ended is kept and judged by `checks`.
+The first metadata node creates the cluster (genesis). The root leader's state machine admits the
+others without certificates, because TLS belongs to the transport port. A process that exits is
+restarted after a pause, and its exit reason is recorded and checked.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ PROFILE = Profile(2, 1)
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Shape:
-    """How large a cluster is."""
+    """The dimensions of a simulated cluster."""
 
     metas: int = 3
     storages: int = 3
@@ -71,7 +71,7 @@ class Cluster:
         self, *, seed: str, shape: Shape, clock: Any, trace: Trace, name: str = "",
         follows: Cluster | None = None, network: Network | None = None,
     ) -> None:  # fmt: skip
-        """`name`: begins those of its machines where there are two sites in one `network`."""
+        """Set up an empty cluster; `name` prefixes machine names if sites share `network`."""
         self.name = name
         self.follows = follows
         self.cluster_id = (name.encode() + CLUSTER_ID)[: len(CLUSTER_ID)]
@@ -85,39 +85,39 @@ class Cluster:
         self.nursery: trio.Nursery
         self.sender_chance = random.Random(f"{seed}/sender")
         self.mischief: dict[str, float] = {}
-        """Chance of `drop`, `repeat`, `reorder` of one-way Raft batches."""
+        """Probabilities of `drop`, `repeat` and `reorder` for one-way Raft batches."""
         self.drift: float | None = None
-        """How wrong monotonic clocks go; None: all tell true time."""
+        """Largest drift of monotonic clocks; None means that they show true time."""
         self.clocks_off_ns = 0
-        """How far all its clocks are ahead of the true time."""
+        """How far the cluster's wall clocks are ahead of true time."""
         self.version = THIS
-        """Of the software that new machines get."""
+        """The software version installed on new machines."""
         self.rises = False
-        """Somebody asked for the next version's level: this version's processes may be refused."""
+        """Whether the next feature level was requested, so old processes may be refused."""
         self.held_down: set[str] = set()
         self.parities = {shape.profile.parity}
-        """Of every profile there was."""
+        """The parity counts of all erasure profiles used so far."""
         self.waits_for = ""
         self.operator = Operator(self)
         self._serial = 0
         self._chance = random.Random(f"{seed}/cluster")
 
-    # --- making
+    # --- creation
 
     def machine(self, role: str, name: str) -> Machine:
         self._serial += 1
-        made = Machine(
+        machine = Machine(
             name=name, role=role, serial=self._serial, seed=self.seed, network=self.network,
             trace=self.trace, capacity=self.shape.capacity,
         )  # fmt: skip
-        made.drift = self.drift
-        made.wall.offset_ns = self.clocks_off_ns
-        made.version = self.version
-        self.machines[name] = made
-        return made
+        machine.drift = self.drift
+        machine.wall.offset_ns = self.clocks_off_ns
+        machine.version = self.version
+        self.machines[name] = machine
+        return machine
 
     async def make(self, nursery: trio.Nursery) -> None:
-        """Make the cluster and wait until it is whole."""
+        """Create the cluster and wait until it is healthy."""
         self.nursery = nursery
         shape = self.shape
         name = f"{self.name}meta1"
@@ -143,7 +143,7 @@ class Cluster:
         self.first_map = map_after(genesis)
         self.enrol(first, 1, genesis=commands.encode(genesis))
         await self.start(name)
-        nursery.start_soon(self._keep, first)
+        nursery.start_soon(self._supervise, first)
         for number in range(2, shape.metas + 1):
             await self.admit("meta", f"{self.name}meta{number}")
         for number in range(1, shape.storages + 1):
@@ -156,22 +156,22 @@ class Cluster:
         """The cluster's name."""
         return f"site-{self.name[:-1]}" if self.name else "sim"
 
-    def enrol(self, machine: Machine, node_id: int = 0, **kept: Any) -> None:
-        """Give a machine the directory of a member, with the newest map."""
+    def enrol(self, machine: Machine, node_id: int = 0, **extra: Any) -> None:
+        """Write a machine's node directory, including the newest cluster map."""
         name = machine.name
         member = Membership(
             node_id=node_id, name=name, role=machine.role, cluster_id=self.cluster_id, host=name,
             port=PORT, domain=name,
         )  # fmt: skip
-        machine.home.enrol(member, self.newest_map(), master_key=self.master_key, **kept)
+        machine.home.enrol(member, self.newest_map(), master_key=self.master_key, **extra)
 
     def newest_map(self) -> Any:
-        """Give the map of the node that knows most."""
+        """Return the newest cluster map that any metadata node has stored."""
         maps = [m.home.load_map() for m in self.metas() if m.files]
         return max((m for m in maps if m), key=lambda m: m.epoch, default=self.first_map)
 
     async def admit(self, role: str, name: str) -> None:
-        """Let a new node join, and start it."""
+        """Admit a new node and start it."""
         machine = self.machine(role, name)
         token = self._chance.randbytes(16)
         now_ms = EPOCH_NS // 1_000_000 + int(self.clock.now * 1000)
@@ -187,68 +187,70 @@ class Cluster:
         node_id = await self.operate(admit, lambda: self._node_id(name))
         self.enrol(machine, node_id)
         await self.start(name)
-        self.nursery.start_soon(self._keep, machine)
+        self.nursery.start_soon(self._supervise, machine)
 
     def take_away(self, machine: Machine) -> None:
-        """End a node for good, after it was removed; it may be lost already."""
+        """Stop a removed node permanently; it may already be lost."""
         self.machines.pop(machine.name, None)
         machine.kill()
 
     def lose(self, machine: Machine) -> None:
-        """End a machine that never comes back."""
+        """Power off a machine permanently."""
         del self.machines[machine.name]
         machine.cut_power(None)
 
     def new_client(self, name: str) -> Machine:
-        """Make a client's machine, not started."""
+        """Create a client machine without starting it."""
         machine = self.machine("client", name)
         self.enrol(machine)
         return machine
 
     def _minted(self, token: bytes) -> int | None:
         state = self.root().state
-        known = records.get_all(state, records.TokenRecord, records.TOKEN_PREFIX)
-        return 0 if any(t.token_id == token for t in known) else None
+        tokens = records.get_all(state, records.TokenRecord, records.TOKEN_PREFIX)
+        return 0 if any(t.token_id == token for t in tokens) else None
 
     def _node_id(self, name: str) -> int | None:
-        known = self.root().nodes()
-        return next((r.node.node_id for r in known if r.node.name == name), None)
+        nodes = self.root().nodes()
+        return next((r.node.node_id for r in nodes if r.node.name == name), None)
 
-    async def operate(self, command: Any, found: Callable[[], int | None] = lambda: None) -> int:
-        """Propose to the root group, as an operator whose command is sent again until it works.
+    async def operate(
+        self, command: Any, find_result: Callable[[], int | None] = lambda: None
+    ) -> int:
+        """Propose a command to the root group, retrying until it succeeds.
 
-        `found` gives the result of a command whose answer was lost.
+        `find_result` returns the result of a command whose response was lost.
         """
         with trio.fail_after(60):
             while True:
                 replica = self.root()
                 if replica is not None:
                     with contextlib.suppress(CfsError):
-                        if (result := found()) is not None:
+                        if (result := find_result()) is not None:
                             return result
                         return await replica.propose(command)
                 await trio.sleep(0.1)
 
     def root(self) -> Any:
-        """Give the root leader's replica; None while there is none."""
-        office = self.office()
-        return office.replica if office is not None else None
+        """Return the root leader's replica, or None if there is no leader."""
+        server = self.office()
+        return server.replica if server is not None else None
 
     @property
     def profile(self) -> Profile:
-        """The erasure profile in force; the first one while there is no root leader."""
+        """The current erasure profile, or the initial one while there is no root leader."""
         root = self.root()
         profile: Profile = self.shape.profile if root is None else root.cluster().profile
         return profile
 
     def losses(self) -> int:
-        """Say how many storage nodes may be lost now."""
+        """Return how many storage node losses the cluster can currently survive."""
         root = self.root()
-        whole = root is not None and not root.degraded()
-        return self.profile.parity if whole else min(self.parities)
+        healthy = root is not None and not root.degraded()
+        return self.profile.parity if healthy else min(self.parities)
 
     def office(self) -> Any:
-        """Give the root leader's office; None while there is none."""
+        """Return the root leader's server, or None if there is no leader."""
         for machine in self.metas():
             if machine.node is not None and machine.node.office.replica.leads:
                 return machine.node.office
@@ -258,8 +260,8 @@ class Cluster:
 
     async def start(self, name: str) -> None:
         machine = self.machines[name]
-        makes = {"meta": self._meta, "storage": self._storage}
-        await machine.start(self.nursery, makes[machine.role])
+        mains = {"meta": self._meta, "storage": self._storage}
+        await machine.start(self.nursery, mains[machine.role])
 
     async def _meta(self, machine: Machine, life: Life) -> None:
         node = life.process(machine, "meta_node.MetaNode")
@@ -276,7 +278,7 @@ class Cluster:
             await node.run(nursery)
 
     async def client(self, machine: Machine, work: Any) -> None:
-        """Run a client's life: `work(files)` in the client's process."""
+        """Start a client process, run `work(files, life)` in it, and wait for its exit."""
 
         async def main(_machine: Machine, life: Life) -> None:
             node = life.process(machine, "client_node.ClientNode")
@@ -289,8 +291,8 @@ class Cluster:
         life = await machine.start(self.nursery, main)
         await life.ended.wait()
 
-    async def _keep(self, machine: Machine) -> None:
-        """Start a node again whenever it ended."""
+    async def _supervise(self, machine: Machine) -> None:
+        """Restart a node whenever it exits."""
         while True:
             assert machine.life is not None
             await machine.life.ended.wait()
@@ -298,9 +300,9 @@ class Cluster:
                 return
             early = machine.outdated and not self.rises
             if machine.failures and (early or not machine.honest):
-                raise AssertionError(f"{machine.name} ended by itself: {machine.failures[-1]}")
+                raise AssertionError(f"{machine.name} exited unexpectedly: {machine.failures[-1]}")
             await trio.sleep(machine.restart_s)
-            while machine.name in self.held_down:  # noqa: ASYNC110 - a set of others
+            while machine.name in self.held_down:  # noqa: ASYNC110 - polls other tasks
                 await trio.sleep(0.2)
             if machine.name not in self.machines:
                 return
@@ -312,14 +314,14 @@ class Cluster:
             elif machine.failures and machine.outdated:
                 machine.version = self.version
                 self.trace.counts["old software refused"] += 1
-            machine.failures.clear()  # of this life: what let it end so may be over in the next
+            machine.failures.clear()  # the fault that excused this exit may be over by the next
             await self.start(machine.name)
 
     async def _rebuild(self, machine: Machine) -> None:
-        """Do what `cfs node rebuild-meta` does, once it is not refused."""
+        """Emulate `cfs node rebuild-meta`, retrying while it is refused."""
         while True:
             try:
-                status = await self.operator.ask("root.status", GetStatus())
+                status = await self.operator.call("root.status", GetStatus())
                 terms = begin_terms(status, machine.home.membership().node_id)
             except CfsError as error:
                 self.trace.line(f"{machine.name} is not rebuilt yet: {error}")
@@ -330,7 +332,7 @@ class Cluster:
         machine.empty()
         self.trace.counts["metadata nodes rebuilt"] += 1
 
-    # --- looking
+    # --- inspection
 
     def metas(self) -> list[Machine]:
         return [m for m in self.machines.values() if m.role == "meta"]
@@ -342,20 +344,20 @@ class Cluster:
         return [m for m in self.machines.values() if m.role == "client"]
 
     async def whole(self, limit_s: float) -> None:
-        """Wait until every node is in, every group has all its voters and a leader."""
+        """Wait until every node is in service and every group has its voters and a leader."""
         with trio.fail_after(limit_s):
             while (why := self.lacks()) is not None:
                 self.waits_for = why
                 await trio.sleep(0.2)
 
     def lacks(self) -> str | None:
-        """Say what the cluster lacks to be whole; None when it is."""
+        """Describe why the cluster is not healthy yet; None if it is healthy."""
         shape = self.shape
         root = self.root()
         if root is None:
             return "a root leader"
-        known = root._view.map
-        states = {n.name: n.state for n in known.nodes}
+        cluster_map = root._view.map
+        states = {n.name: n.state for n in cluster_map.nodes}
         for machine in self.metas() + self.storages():
             if not machine.up:
                 return f"{machine.name} to be started"
@@ -363,13 +365,15 @@ class Cluster:
                 return f"{machine.name} to refuse a disk that is not its own"
             if states.get(machine.name) != NodeState.IN:
                 return f"{machine.name} is {states.get(machine.name)}"
-        if any(len(p) < known.profile.total for p in known.placement):
+        if any(len(p) < cluster_map.profile.total for p in cluster_map.placement):
             return "placement"
-        if (why := self._lacks_data()) is not None:
+        if (why := self._pending_data_work()) is not None:
             return why
         wanted = min(shape.metas, 5)
         for number in range(shape.shards + 1):
-            if len(next(g for g in known.groups if g.group == number).voters) < min(wanted, 3):
+            if len(next(g for g in cluster_map.groups if g.group == number).voters) < min(
+                wanted, 3
+            ):
                 return f"voters of group {number} in the map"
             replicas = [
                 (m.node.host.node, m.node.host.groups[number])
@@ -380,7 +384,7 @@ class Cluster:
             if not leaders:
                 return f"a leader of group {number}"
             leader = max(leaders, key=lambda g: g.term)
-            placed = next(g for g in known.groups if g.group == number)
+            placed = next(g for g in cluster_map.groups if g.group == number)
             if set(leader.config.voters) != set(placed.voters) or leader.config.learners:
                 return f"members of group {number}"
             if not leader.machine.config_settled:
@@ -390,22 +394,22 @@ class Cluster:
                     return f"node {node} to catch up in group {number}"
         return None
 
-    def _lacks_data(self) -> str | None:
-        """Say which disks are not filled again, and what moves."""
+    def _pending_data_work(self) -> str | None:
+        """Describe unfinished disk rebuilds and running jobs; None if there are none."""
         leading = next((m for m in self.metas() if m.node and m.node.office.replica.leads), None)
         if leading is None:
             return "a root leader"
         with inside(leading):
-            return self._lacking(leading.node.office)
+            return self._pending_repairs(leading.node.office)
 
-    def _lacking(self, office: Any) -> str | None:
-        keeper = office._led._keeper
-        for record in office.replica.nodes():
+    def _pending_repairs(self, server: Any) -> str | None:
+        scheduler = server._led._keeper
+        for record in server.replica.nodes():
             if record.node.role == Role.STORAGE and record.node.name in self.machines:
-                shown = keeper.store_of(record.node.node_id)
-                if not record.disks or shown is None:
+                report = scheduler.store_of(record.node.node_id)
+                if not record.disks or report is None:
                     return f"the disks of {record.node.name}"
-                if set(record.disks) - set(shown.usable_disks) or lacks_fragments(record, shown):
-                    return f"what {record.node.name} lost"
-        running = [job.kind for job in office.jobs.describe() if job.state == "running"]
+                if set(record.disks) - set(report.usable_disks) or lacks_fragments(record, report):
+                    return f"the repair of {record.node.name}"
+        running = [job.kind for job in server.jobs.describe() if job.state == "running"]
         return f"the end of {running}" if running else None

@@ -24,57 +24,57 @@ from tests.sim.kept import minimise
 from tests.sim.run import Options, Report, run_seed
 from tests.sim.versions import ALL, load
 
-HUNTED = Shape(clients=3)
-"""Small, so that many seeds of a seeded bug fit."""
+BUG_SHAPE = Shape(clients=3)
+"""The cluster for seeded-bug runs: small, so that many seeds fit in the time."""
 SEED_S = 60
-"""Processor time a seed may take, several times what one that heals late does: else it circles."""
+"""CPU time limit per seed, several times that of a slow one; catches endless loops."""
 
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--seed", type=int, help="run this seed")
     parser.add_argument("--seeds", help="run the seeds A..B")
-    parser.add_argument("--minutes", type=float, help="stop after so long")
+    parser.add_argument("--minutes", type=float, help="stop after this many minutes")
     parser.add_argument("--trace", action="store_true", help="print every event")
-    parser.add_argument("--repeat", type=int, default=1, help="run each seed so often: same trace?")
-    parser.add_argument("--jobs", type=int, default=1, help="processes at once")
+    parser.add_argument("--repeat", type=int, default=1, help="runs per seed, to compare traces")
+    parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes")
     parser.add_argument("--work", type=float, default=0.0, help="virtual seconds clients work")
     parser.add_argument("--bugs", nargs="*", metavar="NAME", help="show that seeded bugs are found")
-    parser.add_argument("--faults", help="of each seed's faults only these: 0,2 or none")
+    parser.add_argument("--faults", help="inject only these faults of each seed: 0,2 or none")
     parser.add_argument("--minimise", action="store_true", help="drop faults while --seed fails")
-    parser.add_argument("--kept", action="store_true", help="run the kept seeds")
-    parser.add_argument("--no-faults", action="store_true", help="nothing goes wrong")
-    parser.add_argument("--sites", action="store_true", help="two sites, of which one follows")
-    chosen = parser.parse_args(arguments)
-    if chosen.bugs is not None:
-        return hunt(chosen.bugs or list(BUGS), int((chosen.seeds or "1..20").partition("..")[2]),
-                    at_once=chosen.jobs)  # fmt: skip
-    if chosen.minimise:
-        print(f"{chosen.seed} {minimise(chosen.seed, fails)}")
+    parser.add_argument("--kept", action="store_true", help="run the regression seeds")
+    parser.add_argument("--no-faults", action="store_true", help="inject no faults")
+    parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
+    args = parser.parse_args(arguments)
+    if args.bugs is not None:
+        return hunt(args.bugs or list(BUGS), int((args.seeds or "1..20").partition("..")[2]),
+                    at_once=args.jobs)  # fmt: skip
+    if args.minimise:
+        print(f"{args.seed} {minimise(args.seed, fails)}")
         return 0
     seeds: Iterable[int] = range(1, 1 << 62)
-    if chosen.seed is not None:
-        seeds = [chosen.seed]
-    elif chosen.seeds:
-        first, _, last = chosen.seeds.partition("..")
+    if args.seed is not None:
+        seeds = [args.seed]
+    elif args.seeds:
+        first, _, last = args.seeds.partition("..")
         seeds = range(int(first), int(last or first) + 1)
-    elif chosen.minutes is None:
+    elif args.minutes is None:
         seeds = [1]
 
     def options(seed: int) -> Options:
-        if chosen.faults:
-            return dataclasses.replace(kept.chosen(seed, chosen.faults), show=chosen.trace)
+        if args.faults:
+            return dataclasses.replace(kept.chosen(seed, args.faults), show=args.trace)
         return Options(
-            seed=seed, show=chosen.trace, work_s=chosen.work,
-            schedule=[] if chosen.no_faults else None, sites=chosen.sites,
+            seed=seed, show=args.trace, work_s=args.work,
+            schedule=[] if args.no_faults else None, sites=args.sites,
         )  # fmt: skip
 
-    limit = time.monotonic() + 60 * chosen.minutes if chosen.minutes else None
+    limit = time.monotonic() + 60 * args.minutes if args.minutes else None
     total = Totals()
-    jobs: Iterable[Options] = (options(seed) for seed in seeds for _ in range(chosen.repeat))
-    if chosen.kept:
+    jobs: Iterable[Options] = (options(seed) for seed in seeds for _ in range(args.repeat))
+    if args.kept:
         jobs = kept.kept()
-    for report in run_all(jobs, at_once=chosen.jobs, limit=limit):
+    for report in run_all(jobs, at_once=args.jobs, limit=limit):
         total.add(report)
         print(line(report), flush=True)
         for violation in report.violations:
@@ -84,42 +84,42 @@ def main(arguments: list[str]) -> int:
 
 
 def fails(options: Options) -> bool:
-    """Tell whether a run fails."""
+    """Return whether a run finds a violation."""
     return bool(next(iter(run_all([options]))).violations)
 
 
 def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
     """Run seeds with each bug switched on until one fails; print how many that took."""
     missed = 0
-    if fails(Options(seed=1, shape=HUNTED)):
-        print("seed 1 fails without any seeded bug: mend that first")
+    if fails(Options(seed=1, shape=BUG_SHAPE)):
+        print("seed 1 fails without any seeded bug: fix that first")
         return 1
     for name in names:
         bug = BUGS[name]
-        jobs = (Options(seed=seed, focus=bug.focus, plan=bug.plan, shape=HUNTED, brief=True,
+        jobs = (Options(seed=seed, focus=bug.focus, plan=bug.plan, shape=BUG_SHAPE, brief=True,
                         work_s=bug.work_s, length_s=bug.length_s, sites=bug.sites)
                 for seed in range(1, seeds_max + 1))  # fmt: skip
-        tried, found = 0, ""
-        for report in run_all(jobs, at_once=at_once, before=lambda bug=bug: switch_on(bug.name),
+        tried, finding = 0, ""
+        for report in run_all(jobs, at_once=at_once, before=lambda bug=bug: enable_bug(bug.name),
                               stop=lambda r: bool(r.violations)):  # fmt: skip
             tried += 1
-            if report.violations and not found:
-                found = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
+            if report.violations and not finding:
+                finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
                 break
-        missed += not found
-        print(f"| `{name}` | {bug.what} | {tried if found else f'not in {tried}'} | {found} |",
+        missed += not finding
+        print(f"| `{name}` | {bug.what} | {tried if finding else f'not in {tried}'} | {finding} |",
               flush=True)  # fmt: skip
     return 1 if missed else 0
 
 
-def switch_on(name: str) -> None:
-    """Have every version of the product work with a seeded bug."""
+def enable_bug(name: str) -> None:
+    """Enable a seeded bug in every version of the product."""
     for version in ALL:
         version.module("tests.sim.bugs").BUGS[name].apply()
 
 
 def line(report: Report) -> str:
-    """Sum a run up."""
+    """Return a one-line summary of a run."""
     state = "FAILED" if report.violations else "ok"
     return (
         f"seed {report.seed} {state} {report.digest[:12]} ops {report.operations} "
@@ -129,7 +129,7 @@ def line(report: Report) -> str:
 
 
 class Totals:
-    """What many runs were."""
+    """Statistics accumulated over many runs."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
@@ -167,13 +167,13 @@ def run_all(
     jobs: Iterable[Options], *, at_once: int = 1, limit: float | None = None,
     before: Callable[[], None] | None = None, stop: Callable[[Report], bool] | None = None,
 ) -> Iterator[Report]:  # fmt: skip
-    """Run each in a process of its own; `before` is called there first."""
+    """Run each job in a child process that calls `before` first; yield the reports."""
     running: dict[int, tuple[int, Options, bytearray]] = {}
     jobs = iter(jobs)
     ended = False
     load()
     gc.collect()
-    gc.freeze()  # runs begin with a look for cycles, and need not look at all this
+    gc.freeze()  # keep these objects out of the collection at the start of each run
     try:
         while True:
             while not ended and len(running) < at_once:
@@ -234,5 +234,5 @@ def _reap(pid: int, job: Options, data: bytes) -> Report:
         return pickle.loads(data)
     why = f"the process ended with status {status}"
     if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGXCPU:
-        why = f"took more than {SEED_S} s of processor time"
+        why = f"took more than {SEED_S} s of CPU time"
     return Report(seed=job.seed, violations=[why])

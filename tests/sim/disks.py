@@ -1,8 +1,8 @@
-"""Disks and stores that outlive a process, as one life of a process sees them.
+"""Simulated disks and key-value stores that outlive a process.
 
-`SimDisk` is `MemoryDirectory` (what was not synced is lost, torn or reordered) that can also cut
-the power inside a call. `Bolted` gives it to one life: when that ends every call fails. `SimStore`
-keeps what LMDB would: every write is atomic and durable when it returns.
+`SimDisk` is a `MemoryDirectory` (unsynced writes are lost, torn or reordered) that can also lose
+power during a call. `Bolted` binds it to one process: after that process exits, every call fails.
+`SimStore` behaves like LMDB: every write is atomic and durable on return.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ class SimDisk(MemoryDirectory):
         return self.name
 
     def cut_power_in(self, calls: int, then: Callable[[], None]) -> None:
-        """Have `then` called, and everything fail, at the nth next call."""
+        """Schedule a power cut: after `calls` disk calls, run `then` and fail the call."""
         self.cut_at, self.power_cut = self.calls + calls, then
 
     def touch(self) -> None:
         if self.power_cut is not None and self.calls + 1 >= self.cut_at:
             then, self.power_cut = self.power_cut, None
             then()
-            raise OSError(errno.EIO, "the power went")
+            raise OSError(errno.EIO, "power failure")
         try:
             super().touch()
         except OSError:
@@ -60,7 +60,7 @@ class SimDisk(MemoryDirectory):
 
 
 class Bolted:
-    """A directory for one life of a process; see `cfs.fs.disk.port.Directory`."""
+    """A disk directory that fails once its process exits; see `cfs.fs.disk.port.Directory`."""
 
     def __init__(self, disk: SimDisk, life: Any) -> None:
         self._disk = disk
@@ -76,20 +76,20 @@ class Bolted:
 
 
 class Pairs(SortedDict):
-    """What a store keeps; a value that was damaged is refused until it is written anew."""
+    """A store's key-value pairs; a corrupted value is unreadable until it is overwritten."""
 
     def __init__(self, *items: Any) -> None:
         super().__init__(*items)
         self.rotten: set[bytes] = set()
 
     def copy(self) -> Pairs:
-        made = Pairs(self.items())
-        made.rotten = set(self.rotten)
-        return made
+        duplicate = Pairs(self.items())
+        duplicate.rotten = set(self.rotten)
+        return duplicate
 
 
 class SimStore:
-    """The pairs of one environment, for one life; see `cfs.core.kv.InstantStore`."""
+    """One process's handle on a key-value store; see `cfs.core.kv.InstantStore`."""
 
     def __init__(self, pairs: Pairs, life: Any) -> None:
         self._pairs = pairs

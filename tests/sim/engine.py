@@ -1,14 +1,13 @@
-"""Virtual time, deterministic scheduling, and processes that can be frozen: under trio.
+"""Virtual time, deterministic scheduling and freezable processes, built on trio.
 
-* `SimClock` jumps to the next deadline, or to the next call that was asked of it (`at`), as soon as
-  nothing can run. A run in which nothing can run and nothing is due is a deadlock, and raises.
-  Calls are made between two turns of trio, without a task: they wake tasks and wait for nothing.
+* When no task can run, `SimClock` jumps to the next deadline or scheduled callback (`at`). If there
+  is neither, the run is deadlocked and raises. Callbacks run between two iterations of trio's loop,
+  outside any task: they may wake tasks but cannot wait.
 * trio sorts each batch of runnable tasks by age and shuffles it with its own generator, which is
-  seeded here: the seed chooses the interleaving.
-* Every process tells the time by its machine's own clock (`clocks`): its deadlines are kept in
-  true time.
-* A task belongs to the process in its context (`CURRENT`). `RunQueue` keeps tasks of a frozen
-  process aside until it is thawed: what SIGSTOP does, timers that are late included.
+  seeded here, so the seed chooses the interleaving.
+* Every process reads its machine's own clock (`clocks`). Its deadlines are stored in true time.
+* A task belongs to the process in its context (`CURRENT`). `RunQueue` holds back the tasks of a
+  frozen process until it is thawed. This emulates SIGSTOP, including late timers.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ CURRENT: ContextVar[Any] = ContextVar("process", default=None)
 
 
 class Deadlock(Exception):
-    """Nothing can run and nothing is due."""
+    """No task can run and no timer is pending."""
 
 
-class Endless(Exception):
-    """Time stands still while tasks go on running."""
+class Livelock(Exception):
+    """Tasks keep running although virtual time does not advance."""
 
 
 class SimClock(trio.abc.Clock):
-    """Time that passes only when everybody waits."""
+    """A virtual clock that advances only when all tasks are waiting."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -48,12 +47,12 @@ class SimClock(trio.abc.Clock):
         self._count = 0
 
     def at(self, due: float, call: Any) -> None:
-        """Have `call()` made at a time; in the order asked for where that is the same."""
+        """Schedule `call()` for time `due`; callbacks with equal times run in FIFO order."""
         self._count += 1
         heapq.heappush(self._calls, (due, self._count, call))
 
     async def pause(self, seconds: float) -> None:
-        """Wait, and do not be cancelled meanwhile."""
+        """Sleep without being cancellable."""
         task = trio.lowlevel.current_task()
         self.at(self.now + seconds, lambda: trio.lowlevel.reschedule(task))
         await trio.lowlevel.wait_task_rescheduled(_not_aborted)
@@ -86,7 +85,7 @@ class SimClock(trio.abc.Clock):
 
 
 class Deadlines:
-    """trio's deadlines of cancel scopes, in true time; who sets one goes by its own clock."""
+    """trio's cancel scope deadlines, converted from each process's clock to true time."""
 
     STALE_MAX = 1000
 
@@ -137,7 +136,7 @@ class RunQueue(deque):
         self.steps += 1
         if self.steps > self.STEPS_MAX:
             if self.clock.jumps == self.last_jumps:
-                raise Endless(f"at {self.clock.now:.6f}, in {task.name}: {where(task)}")
+                raise Livelock(f"at {self.clock.now:.6f}, in {task.name}: {where(task)}")
             self.steps, self.last_jumps = 0, self.clock.jumps
         process = task.context.get(CURRENT)
         if process is not None and process.frozen:
@@ -147,17 +146,17 @@ class RunQueue(deque):
 
 
 def where(task: Any) -> str:
-    """Tell where a task is."""
-    found: list[str] = []
+    """Describe a task's call stack."""
+    frames: list[str] = []
     inner = task.coro
     while getattr(inner, "cr_frame", None) is not None:
-        found.append(f"{Path(inner.cr_code.co_filename).name}:{inner.cr_frame.f_lineno}")
+        frames.append(f"{Path(inner.cr_code.co_filename).name}:{inner.cr_frame.f_lineno}")
         inner = inner.cr_await
-    return " < ".join(reversed(found))
+    return " < ".join(reversed(frames))
 
 
 class Order(random.Random):
-    """The generator of trio's interleavings: a batch of one needs none."""
+    """The random generator for trio's interleavings; skips single-task batches."""
 
     def shuffle(self, x: Any) -> None:
         if len(x) > 1:
@@ -165,7 +164,7 @@ class Order(random.Random):
 
 
 class Unpolled:
-    """trio's source of real events, of which there are none: asked only when it is to wait."""
+    """Wraps trio's I/O manager to skip non-blocking polls, since no real I/O occurs."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
@@ -187,7 +186,7 @@ def _not_aborted(_raise: Any) -> trio.lowlevel.Abort:
 
 @contextlib.contextmanager
 def inside(process: Any) -> Iterator[None]:
-    """Look at a process's objects by its own clock."""
+    """Run a block in a process's context, so that it reads that process's clock."""
     before = CURRENT.set(process)
     try:
         yield
@@ -196,7 +195,7 @@ def inside(process: Any) -> Iterator[None]:
 
 
 def thaw(process: Any) -> None:
-    """Let a frozen process go on."""
+    """Resume a frozen process."""
     process.frozen = False
     stash, process.stash = process.stash, []
     queue = trio._core._run.GLOBAL_RUN_CONTEXT.runner.runq
@@ -213,7 +212,7 @@ def simulate(main: Any, seed: int) -> Any:
         runner.runq = RunQueue(runner.runq)
         runner.runq.clock = clock
         runner.io_manager = Unpolled(runner.io_manager)
-        runner.instruments = {}  # nobody looks; a plain dict says so ten times as fast
+        runner.instruments = {}  # unused, and testing a plain dict is ten times as fast
         runner.deadlines, before = Deadlines(), runner.deadlines
         assert before.next_deadline() == math.inf
         return await main(clock)

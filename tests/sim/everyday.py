@@ -1,9 +1,10 @@
-"""Everyday work on a whole cluster, without faults: `python -m tests.sim.everyday` judges it.
+"""Fault-free workloads that detect buffers in reference cycles and failures of slow jobs.
 
-Python's collector looks for cycles so seldom that what holds megabytes must not lie in one. Here it
-is off; after each kind of work on the data path it is asked for what only it would have freed, by
-the client, the metadata and the storage nodes alike. Work that the cluster does as a client of
-its own may last longer than any timer of a client: it must be allowed all that those call for.
+Run with `python -m tests.sim.everyday`. Python's cycle collector runs so rarely that large buffers
+must not be part of a cycle. It is disabled here, and after each data-path workload it reports the
+objects that only it would have freed, in clients, metadata nodes and storage nodes alike. A job in
+which the cluster acts as its own client may outlast every client timer, so it must be authorised
+for all calls that those timers make.
 """
 
 from __future__ import annotations
@@ -27,34 +28,34 @@ from tests.sim.engine import simulate
 from tests.sim.trace import Trace
 
 BUFFER_BYTES = 4096
-"""What is shorter is counted as an object by the collector, which comes in time for those."""
+"""Smallest buffer to report; smaller ones trigger the collector early enough by their count."""
 CALL_BYTES = 256 << 10
 JOB_S = 25.0
-"""More than twice the longest timer of a client, that of access times."""
+"""Duration of the slow job: over twice the longest client timer (atime updates)."""
 
 
 class Everyday:
-    """Kinds of work of one client."""
+    """The workloads of one client."""
 
     def __init__(self, files: Any) -> None:
         self._files = files
         self._data = random.Random(1).randbytes(12 << 20)
 
     async def stream(self) -> None:
-        """Write a large file as a gateway does, where the calls landed, and read it."""
+        """Write a large file from the receive buffer, as a gateway does, and read it back."""
         fh, _ = await self._files.create_file(ROOT_INO, b"large", 0o644, os.O_RDWR)
-        landing = self._files.client.landing
+        buffer = self._files.client.landing
         for at in range(0, len(self._data), CALL_BYTES):
             piece = self._data[at : at + CALL_BYTES]
-            landing.room[: len(piece)] = piece
-            await self._files.write(fh, at, landing.keep(len(piece)) or piece)
+            buffer.room[: len(piece)] = piece
+            await self._files.write(fh, at, buffer.keep(len(piece)) or piece)
             await trio.sleep(0.001)
         await self._files.fsync(fh)
         assert await self._files.read(fh, 5 << 20, 1 << 20) == self._data[5 << 20 : 6 << 20]
         await self._files.release(fh)
 
     async def files(self) -> None:
-        """Write files of all other sizes."""
+        """Write files from 300 bytes to 3 MiB."""
         for size in (300, 9000, 70_000, 300_000, 3 << 20):
             name = b"of %d" % size
             fh, _ = await self._files.create_file(ROOT_INO, name, 0o644, os.O_RDWR)
@@ -63,7 +64,7 @@ class Everyday:
         await self._files.sync()
 
     async def clone(self) -> None:
-        """Have the cluster clone a tree so slowly that every timer goes off."""
+        """Run a tree clone job so slowly that every client timer fires."""
         folder = await self._files.mkdir(ROOT_INO, b"tree", 0o755)
         for number in range(20):
             name = b"%d" % number
@@ -85,8 +86,8 @@ class Everyday:
         assert await self._files.read_file("/twin/7") == self._data[:3000]
 
 
-async def left_by(work: Callable[[], Awaitable[None]]) -> Counter[str]:
-    """Work; count the bytes that only the collector would free, by what holds them."""
+async def cyclic_garbage(work: Callable[[], Awaitable[None]]) -> Counter[str]:
+    """Run `work` and return the bytes left in reference cycles, by the holder's type."""
     gc.collect()
     await work()
     await trio.sleep(2.0)
@@ -94,10 +95,10 @@ async def left_by(work: Callable[[], Awaitable[None]]) -> Counter[str]:
     gc.collect()
     gc.set_debug(0)
     held: Counter[str] = Counter()
-    for one in gc.garbage:
-        for buffer in (one, *gc.get_referents(one)):  # plain bytes are not the collector's
+    for garbage in gc.garbage:
+        for buffer in (garbage, *gc.get_referents(garbage)):  # the collector does not track bytes
             if (size := _size(buffer)) >= BUFFER_BYTES:
-                held[type(one).__qualname__] += size
+                held[type(garbage).__qualname__] += size
     gc.garbage.clear()
     return held
 
@@ -112,12 +113,12 @@ def _size(buffer: object) -> int:
 
 
 async def main(clock: Any) -> int:
-    """Do each kind of work; tell what it left."""
+    """Run each workload, print its cyclic garbage, and return the number of failures."""
     trace = Trace(clock, show=False)
-    said: Counter[str] = Counter()
+    events: Counter[str] = Counter()
 
     def log(logger: Any, method: str, event: dict[str, Any]) -> str:
-        said[event["event"]] += 1
+        events[event["event"]] += 1
         return trace.log(logger, method, event)
 
     structlog.configure(
@@ -125,14 +126,14 @@ async def main(clock: Any) -> int:
         cache_logger_on_first_use=False,
     )  # fmt: skip
     cluster = Cluster(seed="everyday", shape=Shape(clients=1), clock=clock, trace=trace)
-    done, wrong = [], 0
+    done, failures = [], 0
 
     async def live(files: Any, _life: Any) -> None:
-        nonlocal wrong
+        nonlocal failures
         everyday = Everyday(files)
         for work in (everyday.stream, everyday.files, everyday.clone):
-            held = await left_by(work)
-            wrong += bool(held)
+            held = await cyclic_garbage(work)
+            failures += bool(held)
             print(work.__name__, "left in cycles:", dict(held) or "nothing")
             done.append(work.__name__)
 
@@ -141,9 +142,9 @@ async def main(clock: Any) -> int:
         machine = cluster.new_client("client1")
         await cluster.client(machine, live)
         nursery.cancel_scope.cancel()
-    lost = said["job_client_lost"]
+    lost = events["job_client_lost"]
     print("done:", *done, *machine.failures, f"and jobs lost their connection {lost} times")
-    return wrong + len(machine.failures) + lost
+    return failures + len(machine.failures) + lost
 
 
 if __name__ == "__main__":

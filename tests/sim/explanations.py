@@ -4,8 +4,8 @@ The history excuses a client's unsynced changes once the client reports a loss, 
 check a loss on a healthy cluster would excuse itself. The chain of explanation is strict:
 
 * A client loses acknowledged changes, or gets EIO or ESTALE, only after its session has expired.
-* A session expires, and an operation fails for want of an answer, only after a fault was injected.
-  The actions of an operator are no faults.
+* A session expires, and an operation fails without a response, only after a fault was injected.
+  The actions of an operator are not faults.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OPERATOR_ACTIONS = frozenset({
 
 
 class Explanations:
-    """Collects the errors of one run that nothing explains."""
+    """Collects the errors of one run that no injected fault explains."""
 
     def __init__(self, trace: Any) -> None:
         self.violations: list[str] = []
@@ -38,14 +38,14 @@ class Explanations:
         return CURRENT.get() in self._expired
 
     def met(self, error: CfsError, what: str) -> None:
-        """Judge an error that an operation of the calling client ended with."""
+        """Check that a fault explains an error returned to the calling client."""
         if not isinstance(error, FsError):
             self._require(f"{what}: {error!r}", explained=self._injected())
         elif error.errno in {errno.EIO, errno.ESTALE}:
             self.needs_expiry(f"{what}: {error!r}")
 
     def needs_expiry(self, what: str) -> None:
-        """Note something that may only happen to a client that has lost its session."""
+        """Record a violation unless the calling client has lost its session."""
         self._require(what, explained=self.has_expired())
 
     def _logged(self, event: str, fields: str) -> None:
@@ -61,5 +61,5 @@ class Explanations:
 
     def _require(self, what: str, *, explained: bool) -> None:
         process = CURRENT.get()
-        if not explained and process.up:  # a process that was killed fails as it may
+        if not explained and process.up:  # a killed process may fail in any way
             self.violations.append(f"no fault explains this at {process.name}: {what}")

@@ -1,11 +1,13 @@
-"""What goes wrong, and when: a schedule drawn from the seed, executed while the clients work.
+"""Fault schedules, drawn from the seed and executed while the clients work.
 
-A schedule is a list of values, so that a failing one can be made shorter. Each fault carries its
-own chance and undoes itself when its time is over. Swarm: a seed first draws which kinds it has.
-What a schedule keeps to is what the promises allow: at most one storage node's bytes are damaged or
-lost, and no metadata node's log is torn while another's is damaged: where two may have lost what
-was acknowledged, only a person may say to go on. What an operator does (`operator`) is in the
-schedule too, and happens among the faults.
+A schedule is a list of values, so a failing one can be minimised. Each fault has its own random
+seed and reverts itself when its time is over. As in swarm testing, a seed first draws the fault
+kinds that it uses.
+
+Schedules stay within the product's guarantees: at most one storage node's data is corrupted or
+lost, and no metadata node's log is torn while another's is corrupted. If two replicas may have lost
+acknowledged writes, only an operator can decide to continue. Operator actions (`operator`) are part
+of the schedule and interleave with the faults.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ AFTER_JOURNALS = (
 )  # fmt: skip
 HUNG_S = 5.0
 RE_HOMED = frozenset({"disk_lost", "storage_out"})
-"""What only ends when the cluster's patience with a missing node is short."""
+"""Fault kinds that finish in time only with a short grace period for missing nodes."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,7 +47,7 @@ class Fault:
     """One fault of a schedule."""
 
     at: float
-    """Seconds after the clients began."""
+    """Start time of the fault, in seconds after the clients began."""
     kind: str
     length: float
     seed: int
@@ -57,35 +59,35 @@ class Fault:
 def draw(
     chance: random.Random, work_s: float, focus: tuple[str, ...] = (), length_s: float = 0.0
 ) -> list[Fault]:
-    """Draw a seed's kinds and schedule; `focus`: of these kinds alone, `length_s`: so long each."""
+    """Draw a fault schedule; `focus` restricts the kinds and `length_s` fixes durations."""
     if chance.random() < 0.06 and not focus:
         return []
     kinds = focus or chance.sample(KINDS, chance.randrange(1, 8))
     if "upgrade" in kinds:
         work_s = max(work_s, LASTS_S)
     count = chance.randrange(1, 9)
-    found = []
+    schedule = []
     for _ in range(count):
         length = chance.choice((0.2, 0.5, 1.0, 2.0, 4.0)) * (0.5 + chance.random())
         at = work_s * 0.85 * chance.random()
         length = length_s or length
-        found.append(Fault(at, chance.choice(kinds), length, chance.getrandbits(32)))
-    found.sort(key=lambda fault: (fault.at, fault.seed))
-    if chance.random() < 0.06 and not focus:  # last: it changes nothing that was drawn before
+        schedule.append(Fault(at, chance.choice(kinds), length, chance.getrandbits(32)))
+    schedule.sort(key=lambda fault: (fault.at, fault.seed))
+    if chance.random() < 0.06 and not focus:  # drawn last, to preserve earlier draws
         at = work_s * (0.85 + 0.1 * chance.random())
-        found.append(Fault(at, "profile", 0.0, chance.getrandbits(32)))
-    if chance.random() < 0.15 and not focus:  # last, too: kept seeds name faults by their places
+        schedule.append(Fault(at, "profile", 0.0, chance.getrandbits(32)))
+    if chance.random() < 0.15 and not focus:  # also last: kept.txt refers to indexes
         for _ in range(chance.randrange(1, 4)):
             length = chance.choice((0.2, 1.0, 2.0))
             at = work_s * 0.85 * chance.random()
-            found.append(Fault(at, "sync_error", length, chance.getrandbits(32)))
-    if chance.random() < 0.1 and not focus:  # last, too
-        found.append(Fault(work_s * chance.random(), "level", 0.0, chance.getrandbits(32)))
-    return found
+            schedule.append(Fault(at, "sync_error", length, chance.getrandbits(32)))
+    if chance.random() < 0.1 and not focus:  # also last
+        schedule.append(Fault(work_s * chance.random(), "level", 0.0, chance.getrandbits(32)))
+    return schedule
 
 
 def of_journals(chance: random.Random, work_s: float) -> list[Fault]:
-    """Draw what a run in which clients keep journals has besides."""
+    """Draw the additional faults for a run in which clients use journals."""
     return [
         Fault(work_s * 0.85 * chance.random(), "journal", chance.choice((0.2, 2.0, 5.0)), seed)
         for seed in [chance.getrandbits(32) for _ in range(chance.randrange(3))]
@@ -93,7 +95,7 @@ def of_journals(chance: random.Random, work_s: float) -> list[Fault]:
 
 
 class Nemesis(Changes):
-    """Executes a schedule on a cluster."""
+    """Executes a fault schedule on a cluster."""
 
     def __init__(self, cluster: Any, history: History, world: Any) -> None:
         self.cluster = cluster
@@ -103,7 +105,7 @@ class Nemesis(Changes):
         self.counts = cluster.trace.counts
         self.damaged: str | None = None
         self.tearing = 0
-        """Metadata nodes whose logs are about to lose a tail."""
+        """Number of metadata nodes whose logs are about to be torn."""
         self.operator = cluster.operator
         self.limits = Limits(cluster.operator, self.counts)
         self.upgrades = Upgrades(cluster, cluster.operator, world)
@@ -111,19 +113,19 @@ class Nemesis(Changes):
         self._leaving = trio.Lock()
 
     async def run(self, schedule: list[Fault]) -> None:
-        """Execute all of it; everything is undone on return, whatever happens."""
+        """Inject all faults of a schedule and return when they have been reverted."""
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             for fault in sorted(schedule, key=lambda fault: fault.at):
                 await trio.sleep_until(began + fault.at)
                 self.cluster.trace.line(f"fault {fault}")
                 self.counts[f"fault {fault.kind}"] += 1
-                nursery.start_soon(self._one, fault)
+                nursery.start_soon(self._inject, fault)
 
-    async def _one(self, fault: Fault) -> None:
+    async def _inject(self, fault: Fault) -> None:
         await getattr(self, "_" + fault.kind)(random.Random(fault.seed), fault.length)
 
-    # --- choosing
+    # --- target selection
 
     def _nodes(self) -> list[Any]:
         return [*self.cluster.metas(), *self.cluster.storages()]
@@ -132,7 +134,7 @@ class Nemesis(Changes):
         return list(self.cluster.machines)
 
     def _leader(self, chance: random.Random) -> Any:
-        """Choose a metadata machine, rather one that leads something."""
+        """Choose a metadata machine, preferring one that leads a Raft group."""
         metas = [m for m in self.cluster.metas() if m.up]
         leading = [m for m in metas if m.node is not None
                    and any(g.is_leader for g in m.node.host.groups.values())]  # fmt: skip
@@ -148,20 +150,20 @@ class Nemesis(Changes):
 
     async def _slow_link(self, chance: random.Random, length: float) -> None:
         names = self._names()
-        ways = [(a, b) for a in names for b in names if a != b and chance.random() < 0.3]
+        links = [(a, b) for a in names for b in names if a != b and chance.random() < 0.3]
         more = chance.choice((0.005, 0.05, 0.3))
-        for way in ways:
-            self.network.slow[way] = more
+        for link in links:
+            self.network.slow[link] = more
         await trio.sleep(length)
-        for way in ways:
-            self.network.slow.pop(way, None)
+        for link in links:
+            self.network.slow.pop(link, None)
 
-    async def _blocked(self, ways: list[tuple[str, str]], length: float) -> None:
-        for way in ways:
-            self.network.block(*way)
+    async def _blocked(self, links: list[tuple[str, str]], length: float) -> None:
+        for link in links:
+            self.network.block(*link)
         await trio.sleep(length)
-        for way in ways:
-            self.network.unblock(*way)
+        for link in links:
+            self.network.unblock(*link)
 
     async def _split(self, chance: random.Random, length: float) -> None:
         names = self._names()
@@ -169,25 +171,25 @@ class Nemesis(Changes):
             side = {self._leader(chance).name}
         else:
             side = {name for name in names if chance.random() < 0.4}
-        ways = [(a, b) for a in names for b in names if (a in side) != (b in side)]
-        await self._blocked(ways, length)
+        links = [(a, b) for a in names for b in names if (a in side) != (b in side)]
+        await self._blocked(links, length)
 
     async def _one_way(self, chance: random.Random, length: float) -> None:
-        one = self._any(chance).name
-        others = [name for name in self._names() if name != one and chance.random() < 0.7]
-        ways = [(one, o) if chance.random() < 0.5 else (o, one) for o in others]
+        target = self._any(chance).name
+        others = [name for name in self._names() if name != target and chance.random() < 0.7]
+        links = [(target, o) if chance.random() < 0.5 else (o, target) for o in others]
         if chance.random() < 0.5:
-            ways = [(one, o) for o in others]
-        await self._blocked(ways, length)
+            links = [(target, o) for o in others]
+        await self._blocked(links, length)
 
     async def _bridge(self, chance: random.Random, length: float) -> None:
         names = self._names()
         chance.shuffle(names)
         bridge = names[0]
         half = set(names[1 : 1 + len(names) // 2])
-        ways = [(a, b) for a in names for b in names
+        links = [(a, b) for a in names for b in names
                 if a != b and bridge not in (a, b) and (a in half) != (b in half)]  # fmt: skip
-        await self._blocked(ways, length)
+        await self._blocked(links, length)
 
     async def _break(self, chance: random.Random, length: float) -> None:
         for _ in range(chance.randrange(1, 6)):
@@ -212,7 +214,7 @@ class Nemesis(Changes):
     # --- processes and machines
 
     async def _down(self, machines: list[Any], length: float) -> None:
-        """Keep machines that were ended down for a while."""
+        """Keep stopped machines down for `length` seconds."""
         names = {m.name for m in machines} - self.cluster.held_down
         self.cluster.held_down |= names
         await trio.sleep(length)
@@ -224,7 +226,7 @@ class Nemesis(Changes):
         await self._down([machine], length)
 
     async def _just_synced(self, chance: random.Random) -> Any:
-        """Wait, often, until a client was told that something is durable; give its machine."""
+        """Usually wait for a client's next successful sync, and return its machine."""
         if chance.random() < 0.3:
             return None
         before = self.counts["changes made durable"]
@@ -235,9 +237,9 @@ class Nemesis(Changes):
         return None
 
     def _cut(self, machine: Any, chance: random.Random | None) -> None:
-        """Cut a machine's power; see the module on what is damaged for when tails are torn."""
-        whole = not any(meta.rotten for meta in self.cluster.metas())
-        machine.cut_power(chance if whole else None)
+        """Cut a machine's power, tearing writes only if no metadata node is corrupted."""
+        intact = not any(meta.rotten for meta in self.cluster.metas())
+        machine.cut_power(chance if intact else None)
 
     async def _power(self, chance: random.Random, length: float) -> None:
         await self._just_synced(chance)
@@ -267,13 +269,13 @@ class Nemesis(Changes):
         await self._down(machines, min(length, 2.0))
 
     async def _votes(self, chance: random.Random, length: float) -> None:
-        """Cut the metadata nodes off from each other but for one, which dies after each vote."""
+        """Connect the metadata nodes only to one voter, which often crashes after voting."""
         metas = self.cluster.metas()
         chance.shuffle(metas)
         voter, others = metas[0], metas[1:]
-        ways = [(a.name, b.name) for a in others for b in others if a is not b]
-        for way in ways:
-            self.network.block(*way)
+        links = [(a.name, b.name) for a in others for b in others if a is not b]
+        for link in links:
+            self.network.block(*link)
         voter.kill()
         voter.restart_s = 0.02
         until, seen = trio.current_time() + length, None
@@ -288,8 +290,8 @@ class Nemesis(Changes):
                 seen = votes
             await trio.sleep(0.002)
         voter.restart_s = RESTART_S
-        for way in ways:
-            self.network.unblock(*way)
+        for link in links:
+            self.network.unblock(*link)
 
     async def _freeze(self, chance: random.Random, length: float) -> None:
         machine = self._any(chance)
@@ -310,10 +312,10 @@ class Nemesis(Changes):
             machine.cut_power(None)
 
     async def _journal(self, chance: random.Random, length: float) -> None:
-        """Stop a client whose journal is open, at any step of a record; then shake its shard."""
+        """Stop a client with an open journal mid-record, then inject metadata faults."""
         self.world.journaled = None
         with trio.move_on_after(3.0):
-            while self.world.journaled is None:  # noqa: ASYNC110 - what others do
+            while self.world.journaled is None:  # noqa: ASYNC110 - polls other tasks
                 await trio.sleep(0.0005)
         if (journaled := self.world.journaled) is None:
             return
@@ -330,7 +332,9 @@ class Nemesis(Changes):
                 if kind == "leader":
                     nursery.start_soon(self._leader_dies, number, chance, length)
                 else:
-                    nursery.start_soon(self._one, Fault(0.0, kind, length, chance.getrandbits(32)))
+                    nursery.start_soon(
+                        self._inject, Fault(0.0, kind, length, chance.getrandbits(32))
+                    )
                 await trio.sleep(chance.choice((0.01, 2.5)) * chance.random())
 
     async def _leader_dies(self, number: int, chance: random.Random, length: float) -> None:
@@ -350,23 +354,23 @@ class Nemesis(Changes):
         if chance.random() < 0.5:
             metas = [chance.choice(metas)]
         both = chance.random() < 0.7
-        ways = [(client, m) for m in metas] + ([(m, client) for m in metas] if both else [])
-        await self._blocked(ways, length)
+        links = [(client, m) for m in metas] + ([(m, client) for m in metas] if both else [])
+        await self._blocked(links, length)
 
     # --- disks
 
     async def _stall(self, chance: random.Random, length: float) -> None:
         machine = self._any(chance)
-        await self._still(machine, length)
+        await self._stall_disk(machine, length)
 
-    async def _still(self, machine: Any, length: float) -> None:
+    async def _stall_disk(self, machine: Any, length: float) -> None:
         machine.stalled = True
         await trio.sleep(length)
         machine.stalled = False
 
     async def _hang(self, chance: random.Random, length: float) -> None:
-        """Have a leader's disk take nothing for longer than a leader may wait for it."""
-        await self._still(self._leader(chance), HUNG_S + length)
+        """Stall a leader's disk for longer than the leader's disk timeout."""
+        await self._stall_disk(self._leader(chance), HUNG_S + length)
 
     async def _slow_disk(self, chance: random.Random, length: float) -> None:
         machine = self._any(chance)
@@ -386,13 +390,13 @@ class Nemesis(Changes):
             machine.kill()
 
     async def _sync_error(self, chance: random.Random, length: float) -> None:
-        """Have a disk fail a sync once; its machine may lose power after the node came back."""
+        """Fail one disk sync; the machine may lose power after the node has restarted."""
         await self._tearing(self._fail_sync, self._any(chance), chance, length)
 
     async def _tearing(self, fail: Any, machine: Any, chance: random.Random, length: float) -> None:
-        """Let a disk fail in a way that may tear a log."""
+        """Inject a disk fault that may tear a log."""
         if machine.role == "meta" and any(meta.rotten for meta in self.cluster.metas()):
-            return  # see the module: its log loses a tail
+            return  # never tear one log while another is corrupted
         tears = machine.role == "meta"
         self.tearing += tears
         try:
@@ -419,7 +423,7 @@ class Nemesis(Changes):
     async def _flip(self, chance: random.Random, length: float) -> None:
         del length
         stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
-        if not stores:  # the one that may be damaged was lost for good
+        if not stores:  # the only node that may be corrupted is permanently lost
             return
         machine = chance.choice(stores)
         self.damaged = machine.name
@@ -441,7 +445,7 @@ class Nemesis(Changes):
         machine.disk.capacity = machine.capacity
 
     async def _power_lagging(self, chance: random.Random, length: float) -> None:
-        """Cut the power of all metadata nodes while some are late with what they save."""
+        """Cut the power of all metadata nodes while some lag in writing their logs."""
         machines = self.cluster.metas()
         lagging = [m for m in machines if chance.random() < 0.8]
         for machine in lagging:
@@ -458,7 +462,7 @@ class Nemesis(Changes):
         await self._down([m for m in machines if m not in first_back], min(length, 1.0))
         await self._down(first_back, 1.0)
 
-    # --- the rest
+    # --- other faults
 
     async def _clock_jump(self, chance: random.Random, length: float) -> None:
         del length

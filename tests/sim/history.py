@@ -1,10 +1,10 @@
-"""What clients did, when, and what of it may be gone.
+"""The history of client operations, including which of them may have been lost.
 
-An operation is *strict* when its answer is known and must be explained; *optional* when it may have
-taken effect or not: its answer never came, or its client died (or lost its session) before it was
-durable. Optional operations of one client on one object form a *chain*: what survives is a prefix
-(of what it did at the same time, nobody can say which was first). Answers that a client saw of its
-own optional operations are not held against anyone.
+An operation is *strict* if its result is known and must be explained. It is *optional* if it may or
+may not have taken effect: its response never arrived, or its client crashed or lost its session
+before it was durable. The optional operations of one client on one object form a *chain*, of which
+a prefix survives; concurrent operations are unordered. Results in which a client observed its own
+optional operations are not checked.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ class Op:
     invoke: float
     ret: float = math.inf
     result: tuple[str, Any] | None = None
-    """("ok", value), ("error", errno), or None: nobody knows."""
+    """The outcome: ("ok", value), ("error", errno), or None if unknown."""
     durable: bool = False
     optional: bool = False
     dropped: bool = False
     doubtful: bool = False
-    """Its client lost something while it was under way: it may rest on that."""
+    """Whether the client lost changes that this in-flight operation may depend on."""
     before: Op | None = None
     """An optional operation that must have taken effect if this one did."""
 
@@ -67,7 +67,7 @@ class History:
         self.trace = trace
         self.ops: list[Op] = []
         self.snapshots: list[tuple[str, float, float]] = []
-        """(name, from, until): taken at one moment between."""
+        """(name, start, end) of each snapshot; it was taken at one instant in that interval."""
         self._open: dict[tuple[str, str], list[Op]] = defaultdict(list)
         """Changes that are not known durable, by client and object."""
 
@@ -80,7 +80,7 @@ class History:
         return op
 
     def end(self, op: Op, result: tuple[str, Any] | None) -> None:
-        """Note an answer; None: the operation failed in a way that says nothing."""
+        """Record an operation's result; None means that the outcome is unknown."""
         self.trace.counts[f"op {op.kind}"] += 1
         if result is None:
             if op.changes:
@@ -97,25 +97,25 @@ class History:
         self.trace.line(f"op {op}")
 
     def refused(self, op: Op) -> None:
-        """Note that a change was refused for want of room: it took no effect at all."""
+        """Record that a quota refused a change, so that it had no effect."""
         self.trace.counts["refused by quota"] += 1
         op.ret, op.dropped = self.clock.now, True
         self.trace.line(f"op {op}")
 
     def saw(self, object_: str, kind: str, args: tuple[Any, ...], value: Any,
             began: float, ended: float) -> None:  # fmt: skip
-        """Note what a snapshot shows: a read at the moment when it was taken."""
+        """Record a snapshot's contents as a read at the time the snapshot was taken."""
         op = Op(len(self.ops), "snapshot", object_, kind, args, began, ended, ("ok", value))
         self.ops.append(op)
         self.trace.counts["snapshots compared"] += 1
         self.trace.line(f"op {op}")
 
     def unsynced(self, client: str, object_: str) -> list[Op]:
-        """Give a client's changes of an object that were answered and are not known durable."""
+        """Return a client's completed changes to an object that may not be durable yet."""
         return list(self._open[client, object_])
 
     def synced(self, client: str, ops: Iterable[Op]) -> None:
-        """Note that these changes are durable."""
+        """Mark a client's changes as durable."""
         self.trace.synced_by = client
         self.trace.counts["changes made durable"] += 1
         for op in ops:
@@ -125,9 +125,9 @@ class History:
                 self._open[key] = [op for op in open_ if not op.durable]
 
     def lost(self, client: str, object_: str | None = None, *, ended: bool = False) -> None:
-        """A client died, lost its session or was told of a loss: the rest may be gone.
+        """Mark a client's unsynced changes as optional after a crash, expiry or reported loss.
 
-        So may a change that is under way: it can show to its client before its fsync returns.
+        This includes changes in flight, which their client can observe before fsync returns.
         """
         for key, chain in list(self._open.items()):
             if key[0] != client or object_ not in (None, key[1]):
@@ -148,7 +148,8 @@ class History:
                     if not op.changes or (op.result is not None and op.result[0] == "error"):
                         op.dropped = True
                     elif op.result is None:
-                        # one that wrote through the open file says EIO instead; a cut knows of none
+                        # After a loss, a write through the open file returns EIO. A truncate has no
+                        # handle and succeeds regardless.
                         op.optional, op.before = True, None if op.kind == "truncate" else before
             self._open[key] = []
         if ended:
@@ -160,9 +161,9 @@ class History:
                         op.dropped = True
 
     def by_object(self) -> dict[str, list[Op]]:
-        """Give what must be explained, object by object."""
-        found: dict[str, list[Op]] = defaultdict(list)
+        """Return the operations to check, grouped by object."""
+        grouped: dict[str, list[Op]] = defaultdict(list)
         for op in self.ops:
             if not op.dropped:
-                found[op.object].append(op)
-        return found
+                grouped[op.object].append(op)
+        return grouped

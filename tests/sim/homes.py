@@ -1,6 +1,6 @@
-"""A node's own directory in memory: `NodeDirectory` itself over files that are values.
+"""In-memory node directories: the real `NodeDirectory` on top of a dict of files.
 
-Every file is replaced as a whole and durable at once, as the real one's are.
+As on a real disk, every file is replaced atomically and is durable immediately.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cfs.fs.membership.directory import Membership, NodeDirectory
 
 
 class MemoryPath:
-    """What `NodeDirectory` does with a path, on a dict of files."""
+    """The `Path` methods that `NodeDirectory` uses, backed by a dict of files."""
 
     def __init__(self, files: dict[str, bytes], name: str) -> None:
         self._files = files
@@ -53,27 +53,27 @@ class SimIdentity:
 
 
 class SimHome(NodeDirectory):
-    """The directory of one machine's node: `files`, as this version of the software has them."""
+    """One machine's node directory, stored in `files`, for this software version."""
 
     def __init__(self, files: dict[str, bytes], name: str) -> None:
         super().__init__(MemoryPath(files, name))  # type: ignore[arg-type]
 
-    def enrol(self, member: Membership, first_map: Any, *, master_key: bytes, **kept: Any) -> None:
-        """Write what an enrolment leaves."""
+    def enrol(self, member: Membership, first_map: Any, *, master_key: bytes, **extra: Any) -> None:
+        """Write the files that enrolment creates."""
         self.identity_path.__truediv__("member").put(  # type: ignore[attr-defined]
             bytes([levels.OLDEST]) + msgspec.msgpack.encode(member)
         )
         self.save_map(first_map)
         self.write_master_key(master_key)
-        if "genesis" in kept:
-            self.write_genesis(kept["genesis"])
+        if "genesis" in extra:
+            self.write_genesis(extra["genesis"])
 
     def identity(self) -> Any:
         return SimIdentity()
 
 
 def install() -> None:
-    """Have `NodeDirectory` write memory paths where it is given some."""
+    """Patch the file helpers of `NodeDirectory` to accept a `MemoryPath`."""
     write_whole, make, sync = (
         directory.write_whole, directory._make_directory, directory.sync_directory
     )  # fmt: skip
@@ -85,9 +85,9 @@ def install() -> None:
             write_whole(path, data, mode=mode)
 
     directory.write_whole = write
-    for name, plain in (("_make_directory", make), ("sync_directory", sync)):
-        setattr(directory, name, lambda path, plain=plain: (
-            None if isinstance(path, MemoryPath) else plain(path)))  # fmt: skip
+    for name, original in (("_make_directory", make), ("sync_directory", sync)):
+        setattr(directory, name, lambda path, original=original: (
+            None if isinstance(path, MemoryPath) else original(path)))  # fmt: skip
 
 
 install()

@@ -1,6 +1,6 @@
-"""Stories of a journal that its client leaves open: `python -m tests.sim.journals` judges them.
+"""Scenarios in which a client leaves a journal open: `python -m tests.sim.journals`.
 
-Leaders do not replay by age here, which would hide what each story is about.
+Replay by age is disabled here, because it would mask the behaviour that each scenario tests.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.sim.run import tracing
 
 GROUP = 1
 PAGES = [random.Random(number).randbytes(4096) for number in range(6)]
-WHOLE = b"".join(PAGES)
+CONTENTS = b"".join(PAGES)
 Then = Callable[[Any, int], Awaitable[None]]
 
 
@@ -44,13 +44,13 @@ class Scene:
         self.writer = cluster.new_client("writer")
         self.ino = 0
 
-    async def rise(self) -> None:
+    async def raise_level(self) -> None:
         await trio.sleep(1.0)
         await self.cluster.operator.command("upgrade_finish")
         await trio.sleep(3.0)
 
     async def write(self, then: Then | None = None) -> None:
-        """Sync page after page; the writer dies with its journal open, unless it does `then`."""
+        """Write and fsync pages, then run `then` or kill the writer with its journal open."""
 
         async def work(files: Any, _life: Any) -> None:
             fh, attr = await files.create_file(ROOT_INO, b"log", 0o644, os.O_RDWR | os.O_APPEND)
@@ -68,29 +68,29 @@ class Scene:
         assert not self.writer.failures, self.writer.failures
 
     async def as_another(self, work: Callable[[Any], Awaitable[Any]]) -> Any:
-        machine, found = self.cluster.new_client(f"other{len(self.cluster.machines)}"), []
+        machine, results = self.cluster.new_client(f"other{len(self.cluster.machines)}"), []
 
         async def live(files: Any, _life: Any) -> None:
-            found.append(await work(files))
+            results.append(await work(files))
             await files.close()
 
         await self.cluster.client(machine, live)
         assert not machine.failures, machine.failures
-        return found[0]
+        return results[0]
 
     async def read(self) -> bytes:
         return await self.as_another(lambda files: files.read_file("/log"))
 
-    def keepers(self) -> list[Any]:
+    def metas_by_records(self) -> list[Any]:
         """Return the metadata machines: the leader, then by how many records they have."""
         running = [machine for machine in self.cluster.metas() if machine.node]
         return sorted(running, key=lambda m: (not replica(m).is_leader, -len(records(m))))
 
-    def led(self) -> Any:
-        return self.keepers()[0].node.service.led(0)
+    def shard_leader(self) -> Any:
+        return self.metas_by_records()[0].node.service.led(0)
 
     def committed(self) -> int:
-        return read.attr(self.led().group.state, self.ino).size
+        return read.attr(self.shard_leader().group.state, self.ino).size
 
 
 def replica(machine: Any) -> Any:
@@ -103,59 +103,61 @@ def records(machine: Any) -> list[JournalRecord]:
 
 async def below_its_level_every_fsync_commits(scene: Scene) -> None:
     async def then(_files: Any, _fh: int) -> None:
-        assert scene.committed() == len(WHOLE)
-        assert not any(map(records, scene.keepers()))
+        assert scene.committed() == len(CONTENTS)
+        assert not any(map(records, scene.metas_by_records()))
 
     await scene.write(then)
 
 
-async def a_session_ends_and_all_records_go(scene: Scene) -> None:
-    await scene.rise()
+async def session_expiry_replays_and_drops_records(scene: Scene) -> None:
+    await scene.raise_level()
     await scene.write()
-    assert await scene.read() == WHOLE
+    assert await scene.read() == CONTENTS
     await trio.sleep(1.0)
-    assert not any(map(records, scene.keepers()))
+    assert not any(map(records, scene.metas_by_records()))
 
 
 async def all_lose_power_and_the_leader_never_returns(scene: Scene) -> None:
-    await scene.rise()
+    await scene.raise_level()
     await scene.write()
-    leader, *others = scene.keepers()
+    leader, *others = scene.metas_by_records()
     scene.cluster.lose(leader)
     for machine in others:
         machine.cut_power(None)
     await trio.sleep(5.0)
-    assert await scene.read() == WHOLE
+    assert await scene.read() == CONTENTS
 
 
 async def the_lead_goes_to_a_replica_without_the_records(scene: Scene) -> None:
-    await scene.rise()
+    await scene.raise_level()
     await scene.write()
-    leader, _, third = scene.keepers()
+    leader, _, third = scene.metas_by_records()
     assert len(records(third)) == 1
     await replica(leader).transfer(third.node.host.node)
     await trio.sleep(0.5)
-    assert scene.committed() == len(WHOLE)
+    assert scene.committed() == len(CONTENTS)
 
 
 async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
-    """The next leader hears only of that one at first: it waits for the one that has them."""
-    await scene.rise()
+    """A new leader that reaches only an emptied replica waits for one with the records."""
+    await scene.raise_level()
     await scene.write()
-    leader, second, third = scene.keepers()
+    leader, second, third = scene.metas_by_records()
     service = leader.node.journals
     service._group = _unavailable
     replica(second).journals._kept.clear()
     await rebuild(second.node.host, GROUP, second.home)
     with trio.fail_after(20.0):
         while replica(second).machine.doubtful or not replica(third).ready:
-            if (group := replica(scene.keepers()[0])).ready and group is not replica(third):
+            if (group := replica(scene.metas_by_records()[0])).ready and group is not replica(
+                third
+            ):
                 group.hear(Transfer(peer=third.node.host.node))
             await trio.sleep(0.1)
     await trio.sleep(1.0)
     assert replica(second).doubtful
     del service._group
-    assert await scene.read() == WHOLE
+    assert await scene.read() == CONTENTS
     await trio.sleep(1.0)
     assert not replica(second).doubtful
 
@@ -165,53 +167,53 @@ def _unavailable(_group: int) -> None:
 
 
 async def voters_change(scene: Scene) -> None:
-    await scene.rise()
+    await scene.raise_level()
     await scene.write()
-    leader, _, third = scene.keepers()
+    leader, _, third = scene.metas_by_records()
     await replica(leader).change_config((leader.node.host.node, third.node.host.node), ())
-    assert scene.committed() == len(WHOLE)
+    assert scene.committed() == len(CONTENTS)
 
 
 async def a_backup_begins(scene: Scene) -> None:
-    await scene.rise()
+    await scene.raise_level()
     await scene.write()
-    await scene.keepers()[0].node.exporter._begin(ExportState(group=GROUP))
-    assert scene.committed() == len(WHOLE)
+    await scene.metas_by_records()[0].node.exporter._begin(ExportState(group=GROUP))
+    assert scene.committed() == len(CONTENTS)
 
 
-async def a_moment_is_marked_for_another_site(scene: Scene) -> None:
-    await scene.rise()
+async def a_recovery_point_is_marked(scene: Scene) -> None:
+    await scene.raise_level()
     await scene.write()
-    led = scene.led()
-    await led.freezer.hold(led, 7)
-    await led.freezer.remember(7)
-    assert scene.committed() == len(WHOLE)
+    leader = scene.shard_leader()
+    await leader.freezer.hold(leader, 7)
+    await leader.freezer.remember(7)
+    assert scene.committed() == len(CONTENTS)
 
 
-async def their_key_is_retired(scene: Scene) -> None:
-    await scene.rise()
+async def the_encryption_key_is_retired(scene: Scene) -> None:
+    await scene.raise_level()
     await scene.write()
-    await scene.led().propose(commands.RetireKeys(below=2))
-    assert scene.committed() == len(WHOLE)
+    await scene.shard_leader().propose(commands.RetireKeys(below=2))
+    assert scene.committed() == len(CONTENTS)
 
 
 async def the_quota_is_full(scene: Scene) -> None:
     async def then(files: Any, fh: int) -> None:
-        assert scene.committed() < len(WHOLE)
+        assert scene.committed() < len(CONTENTS)
         assert files.try_write(fh, 0, b"x") is None
         scene.writer.kill()
 
-    await scene.rise()
+    await scene.raise_level()
     operator = scene.cluster.operator
-    limit = len(WHOLE) + 1  # a name counts, too
+    limit = len(CONTENTS) + 1  # the file name counts too
     begun = await operator.command("quota_set", kind=USER, id=0, name="user", bytes=limit)
     assert not begun["job"] or await operator.follow(begun["job"]) == "done"
     await scene.write(then)
-    assert await scene.read() == WHOLE
+    assert await scene.read() == CONTENTS
 
 
 async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then: Then) -> None:
-    """Stop the writer with bytes that are not synced, until `other` has ended its session."""
+    """Freeze the writer with unsynced data until `other` has expired its session."""
     stopped = trio.Event()
 
     async def stop(files: Any, fh: int) -> None:
@@ -221,7 +223,7 @@ async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then
         await then(files, fh)
         await files.sync()
 
-    await scene.rise()
+    await scene.raise_level()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.write, stop)
         await stopped.wait()
@@ -230,9 +232,9 @@ async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then
         scene.writer.thaw()
 
 
-async def a_writer_that_was_stopped_goes_on(scene: Scene) -> None:
+async def a_frozen_writer_resumes(scene: Scene) -> None:
     await _while_stopped(scene, scene.read, lambda files, fh: files.fsync(fh))
-    assert await scene.read() == WHOLE + b"more"
+    assert await scene.read() == CONTENTS + b"more"
 
 
 async def a_writer_that_was_stopped_overwrites_nothing(scene: Scene) -> None:
@@ -245,7 +247,7 @@ async def a_writer_that_was_stopped_overwrites_nothing(scene: Scene) -> None:
         await scene.as_another(lambda files: files.setattr(scene.ino, size=4000))
 
     await _while_stopped(scene, replace_it, then)
-    assert await scene.read() == WHOLE[:4000]
+    assert await scene.read() == CONTENTS[:4000]
 
 
 async def a_first_record_that_was_never_answered_is_no_loss(scene: Scene) -> None:
@@ -260,28 +262,28 @@ async def a_first_record_that_was_never_answered_is_no_loss(scene: Scene) -> Non
         cut.set()
         await files.fsync(fh)
 
-    await scene.rise()
+    await scene.raise_level()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.write, then)
         await cut.wait()
         await trio.sleep(0.1)
         for meta in metas:
             network.block("writer", meta)
-        assert scene.committed() == len(WHOLE)
-        assert await scene.read() == WHOLE + b"more"
+        assert scene.committed() == len(CONTENTS)
+        assert await scene.read() == CONTENTS + b"more"
         for meta in metas:
             network.unblock(meta, "writer")
             network.unblock("writer", meta)
 
 
 async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scene) -> None:
-    async def pester(files: Any) -> int:
+    async def send_records(files: Any) -> int:
         async def send(machine: Any, record: JournalRecord) -> None:
             node = machine.node.host.node
             await files.client.router.call_node(node, "meta.journal", record, timeout_s=1.0)
 
-        theirs = records(scene.keepers()[0])[-1]
-        for machine in scene.keepers():
+        theirs = records(scene.metas_by_records()[0])[-1]
+        for machine in scene.metas_by_records():
             with pytest.raises(Refused):
                 await send(machine, replace(theirs, number=theirs.number + 1))
         fh, attr = await files.create_file(ROOT_INO, b"own", 0o644, os.O_RDWR)
@@ -296,37 +298,37 @@ async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scen
         record = replace(theirs, journal=own, commit=Commit(ino=attr.ino, extents=(extent,)))
         for count in range(100):
             try:
-                await send(scene.keepers()[1], replace(record, number=count))
+                await send(scene.metas_by_records()[1], replace(record, number=count))
             except Unavailable:
                 break
         return count
 
-    await scene.rise()
+    await scene.raise_level()
     await scene.write()
-    assert await scene.as_another(pester) == MEMBER_BYTES_MAX // 60_000
-    assert await scene.read() == WHOLE
+    assert await scene.as_another(send_records) == MEMBER_BYTES_MAX // 60_000
+    assert await scene.read() == CONTENTS
 
 
-STORIES = (
+SCENARIOS = (
     below_its_level_every_fsync_commits,
-    a_session_ends_and_all_records_go,
+    session_expiry_replays_and_drops_records,
     all_lose_power_and_the_leader_never_returns,
     the_lead_goes_to_a_replica_without_the_records,
     a_replica_that_lost_its_records_does_not_count,
     voters_change,
     a_backup_begins,
-    a_moment_is_marked_for_another_site,
-    their_key_is_retired,
+    a_recovery_point_is_marked,
+    the_encryption_key_is_retired,
     the_quota_is_full,
-    a_writer_that_was_stopped_goes_on,
+    a_frozen_writer_resumes,
     a_writer_that_was_stopped_overwrites_nothing,
     a_first_record_that_was_never_answered_is_no_loss,
     a_member_adds_to_no_other_journal_and_takes_only_its_share,
 )
 
 
-def tell(story: Callable[[Scene], Awaitable[None]]) -> None:
-    """Run a story on a new cluster; raises what it finds."""
+def run_scenario(scenario: Callable[[Scene], Awaitable[None]]) -> None:
+    """Run a scenario on a new cluster; raises if it fails."""
 
     async def main(clock: Any) -> None:
         trace = tracing(clock, show=False)
@@ -334,7 +336,7 @@ def tell(story: Callable[[Scene], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             with trio.fail_after(120):
-                await story(Scene(cluster))
+                await scenario(Scene(cluster))
             nursery.cancel_scope.cancel()
 
     simulate(main, 1)
@@ -342,6 +344,6 @@ def tell(story: Callable[[Scene], Awaitable[None]]) -> None:
 
 if __name__ == "__main__":
     replayer.LOOK_S = 1000.0
-    for each in STORIES:
-        tell(each)
-        print("held:", each.__name__, flush=True)
+    for case in SCENARIOS:
+        run_scenario(case)
+        print("held:", case.__name__, flush=True)

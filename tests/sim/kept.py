@@ -1,7 +1,7 @@
-"""Seeds that failed once, made small, and kept: `kept.txt`.
+"""Minimised regression seeds, listed in `kept.txt`.
 
-A line is `seed faults why`: `faults` are the places, in the seed's own schedule, of those that are
-needed (`all`, `none`, or numbers with commas). Minimising drops faults while a run still fails.
+Each line is `seed faults reason`. `faults` selects the required faults from the seed's schedule:
+`all`, `none`, or comma-separated indexes. Minimising drops faults while the run still fails.
 """
 
 from __future__ import annotations
@@ -15,41 +15,41 @@ from tests.sim.run import Options, Report, Run
 FILE = Path(__file__).with_name("kept.txt")
 
 
-class _Still:
-    """A clock for looking at what a seed would do."""
+class _StoppedClock:
+    """A stopped clock, for computing a seed's schedule without running it."""
 
     now = 0.0
 
 
 def schedule_of(seed: int) -> list[Fault]:
-    """Give the schedule that a seed draws."""
+    """Return the fault schedule that a seed draws."""
     report = Report(seed=seed)
-    Run(Options(seed=seed), _Still(), report)
+    Run(Options(seed=seed), _StoppedClock(), report)
     return report.schedule
 
 
-def chosen(seed: int, places: str) -> Options:
-    """Give a seed's run with a part of its faults."""
-    if places == "all":
+def chosen(seed: int, indexes: str) -> Options:
+    """Return the options that run a seed with a subset of its faults."""
+    if indexes == "all":
         return Options(seed=seed)
-    numbers = [] if places == "none" else [int(n) for n in places.split(",")]
+    numbers = [] if indexes == "none" else [int(n) for n in indexes.split(",")]
     schedule = schedule_of(seed)
     return Options(seed=seed, schedule=[schedule[n] for n in numbers])
 
 
 def kept() -> Iterator[Options]:
-    """Give every kept run."""
+    """Yield the options of every regression run."""
     for line in FILE.read_text().splitlines():
         if line and not line.startswith("#"):
-            seed, places, _why = line.split(maxsplit=2)
-            yield chosen(int(seed), places)
+            seed, indexes, _why = line.split(maxsplit=2)
+            yield chosen(int(seed), indexes)
 
 
 def minimise(seed: int, fails: Callable[[Options], bool]) -> str:
-    """Give the fewest faults of a failing seed's schedule with which it still fails."""
-    places = list(range(len(schedule_of(seed))))
-    for place in list(places):
-        fewer = [p for p in places if p != place]
+    """Return a minimal subset of a failing seed's faults that still fails."""
+    indexes = list(range(len(schedule_of(seed))))
+    for index in list(indexes):
+        fewer = [p for p in indexes if p != index]
         if fails(chosen(seed, ",".join(map(str, fewer)) or "none")):
-            places = fewer
-    return ",".join(map(str, places)) or "none"
+            indexes = fewer
+    return ",".join(map(str, indexes)) or "none"

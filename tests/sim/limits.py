@@ -1,4 +1,4 @@
-"""Quotas of a run: set while clients work; use stays below them, and is counted exactly."""
+"""Sets quotas while clients work, and checks that usage is exact and within the limits."""
 
 from __future__ import annotations
 
@@ -11,58 +11,66 @@ from cfs.core.errors import CfsError
 from tests.sim.operator import Operator
 
 OWNER = 0
-"""Whose everything is."""
+"""The uid that owns every file."""
 
 
 class Limits:
-    """What an operator limits, and what each may hold at most at the end."""
+    """The quotas set during a run, and the highest usage that each allows at the end."""
 
     def __init__(self, operator: Operator, counts: Counter[str]) -> None:
         self.tree = 0
-        """A directory from which and to which nothing is renamed."""
+        """Inode of the directory with a quota; no rename crosses its boundary."""
         self._operator = operator
         self._counts = counts
-        self._most: dict[tuple[str, int], tuple[int, int]] = {}
-        """Bytes and inodes, where an answer said that the limit is in force."""
+        self._max_usage: dict[tuple[str, int], tuple[int, int]] = {}
+        """Highest allowed bytes and inodes for each quota confirmed as active."""
 
     async def change(self, chance: random.Random) -> None:
-        """Limit the tree's bytes or the owner's inodes, or take a limit away."""
+        """Set a byte quota on the tree or an inode quota on the owner, or remove a quota."""
         kind, number, name = (
             (TREE, self.tree, "tree") if chance.random() < 0.6 else (USER, OWNER, "user")
         )
         domain = {"kind": kind, "id": number}
-        known = self._most.pop((name, number), None)
+        previous = self._max_usage.pop((name, number), None)
         try:
-            if known is not None and chance.random() < 0.3:
-                await self._done("quota_remove", domain)
+            if previous is not None and chance.random() < 0.3:
+                await self._run_job("quota_remove", domain)
                 return
-            what = "bytes" if kind == TREE else "inodes"
-            room = chance.choice((0, 20_000, 200_000) if kind == TREE else (0, 5, 30))
+            resource = "bytes" if kind == TREE else "inodes"
+            headroom = chance.choice((0, 20_000, 200_000) if kind == TREE else (0, 5, 30))
             row = (await self._rows(everybody=True)).get((name, number))
-            used = row[what] if row is not None else 30_000  # a tree counts once it has a limit
-            if await self._done("quota_set", {**domain, "name": name, what: used + room}):
+            used = (
+                row[resource] if row is not None else 30_000
+            )  # a tree without a quota is not counted
+            if await self._run_job(
+                "quota_set", {**domain, "name": name, resource: used + headroom}
+            ):
                 row = (await self._rows())[name, number]
-                self._most[name, number] = (
+                self._max_usage[name, number] = (
                     max(row["bytes"] + row["promised"], _bound(row["bytes_hard"])),
                     max(row["inodes"], _bound(row["inodes_hard"])),
                 )
-                self._counts["quotas in force"] += 1
+                self._counts["quotas set"] += 1
         except CfsError as error:
-            self._operator.tell(f"no quota: {error}")
+            self._operator.log(f"no quota: {error}")
 
     async def check(self) -> list[str]:
-        """Count everything afresh, at rest; say what is wrong."""
-        found = (await self._operator.command("quota_check"))["wrong"]
-        wrong = [f"use is not what is counted: {row}" for row in found if not row.get("busy")]
-        if self._most:
+        """Recount quota usage on the idle cluster and return the violations."""
+        mismatches = (await self._operator.command("quota_check"))["wrong"]
+        violations = [
+            f"recorded usage differs from the recount: {row}"
+            for row in mismatches
+            if not row.get("busy")
+        ]
+        if self._max_usage:
             rows = await self._rows()
-            for domain, (most_bytes, most_inodes) in self._most.items():
+            for domain, (most_bytes, most_inodes) in self._max_usage.items():
                 row = rows[domain]
                 if row["bytes"] > most_bytes or row["inodes"] > most_inodes:
-                    wrong.append(f"over quota: {row}, at most {most_bytes}, {most_inodes}")
-        return wrong
+                    violations.append(f"over quota: {row}, at most {most_bytes}, {most_inodes}")
+        return violations
 
-    async def _done(self, command: str, arguments: dict[str, Any]) -> bool:
+    async def _run_job(self, command: str, arguments: dict[str, Any]) -> bool:
         number = (await self._operator.command(command, **arguments))["job"]
         return not number or await self._operator.follow(number) == "done"
 

@@ -1,8 +1,8 @@
-"""Linearizability: is there an order of the operations that a sequential model explains?
+"""Linearizability checker: searches for an operation order that fits a sequential model.
 
-The search of Wing and Gong with Lowe's memory of (operations done, state). `step(state, op)` gives
-the state after `op` if its answer fits, else None. An optional operation may be left out; one with
-`before` comes only after that one.
+This is the Wing and Gong search with Lowe's memoisation of (completed operations, state).
+`step(state, op)` returns the state after `op` if its result fits, else None. An optional operation
+may be omitted; one with `before` can only follow that operation.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ NODES_MAX = 500_000
 
 
 class Undecided(Exception):
-    """The search was given up."""
+    """The linearizability search exceeded its budget."""
 
 
 def explain(ops: Sequence[Op], initial: Any, step: Callable[[Any, Op], Any]) -> list[Op] | None:
-    """Give an order that explains `ops`; None when there is none. Raises Undecided."""
+    """Return a linearization of `ops`, or None if there is none. Raises Undecided."""
     ops = sorted(ops, key=lambda op: (op.invoke, op.index))
-    place = {op.index: n for n, op in enumerate(ops)}
+    position = {op.index: n for n, op in enumerate(ops)}
     befores = [
-        place.get(op.before.index, -1) if op.before is not None and op.before.optional else -1
+        position.get(op.before.index, -1) if op.before is not None and op.before.optional else -1
         for op in ops
     ]
     must = [not op.optional for op in ops]
@@ -62,7 +62,7 @@ def explain(ops: Sequence[Op], initial: Any, step: Callable[[Any, Op], Any]) -> 
 def _candidates(
     ops: Sequence[Op], must: Sequence[bool], befores: Sequence[int], done: int
 ) -> Iterator[int]:
-    """Give what may come next: strict operations first, soonest answered first."""
+    """Yield the operations that may come next: strict ones first, by completion time."""
     first_ret = math.inf
     strict: list[int] = []
     optional: list[int] = []

@@ -1,9 +1,10 @@
-"""One machine with one process of the cluster: what it keeps, its ports, its lives and deaths.
+"""A simulated machine with one cluster process: its storage, ports, starts and crashes.
 
 A process is the production wiring (`cfs.fs.node.meta_node`, `storage_node`, `client_node`) over
-`SimPorts`. It may be killed (the kernel lives on: nothing written is lost, peers see the connection
-end) or lose power (what was not synced is lost, peers hear nothing), be frozen, and start again.
-What a dead life still does has no effect: its disks fail, its connections are dark.
+`SimPorts`. It can be killed (the kernel survives: no writes are lost and peers see the connection
+close), lose power (unsynced writes are lost and peers get no signal), be frozen, and restart. The
+remaining tasks of a dead process have no effect: their disk calls fail and their connections drop
+all data.
 """
 
 from __future__ import annotations
@@ -33,32 +34,32 @@ HONEST_ENDS = (
     "LogFailed", "NoSpace", "Unavailable: no disk could be opened", "OSError",
     "DeadlineExceeded", "SessionExpired",
 )  # fmt: skip
-"""What may end a process by itself while disks fail: it stops rather than be wrong."""
+"""Errors with which a process may exit during disk faults, rather than return wrong results."""
 RESTART_S = 0.5
-"""From the end of a process to its next start."""
+"""Delay between a process's exit and its restart."""
 
 
 class Life:
-    """One run of a process."""
+    """One incarnation of a process, from start to exit."""
 
     def __init__(self, number: int, version: Version) -> None:
         self.number = number
         self.version = version
-        """Of the software that it runs."""
+        """The software version that the process runs."""
         self.alive = True
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
         self.node: Any = None
 
     def process(self, machine: Machine, name: str) -> Any:
-        """Make the process that lives: `module.Class` of `cfs.cli`, in its version."""
+        """Instantiate `module.Class` from `cfs.fs.node` in this incarnation's version."""
         module, _, role = name.partition(".")
-        made = getattr(self.version.module(f"cfs.fs.node.{module}"), role)
-        return made(Path(machine.name), ports=SimPorts(machine, self))
+        node_class = getattr(self.version.module(f"cfs.fs.node.{module}"), role)
+        return node_class(Path(machine.name), ports=SimPorts(machine, self))
 
 
 class SimEntropy:
-    """Chance of one machine."""
+    """One machine's seeded source of random bytes."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -68,7 +69,7 @@ class SimEntropy:
 
 
 class SimThreads:
-    """Calls take virtual time, then run at once."""
+    """A simulated thread pool: each call waits in virtual time, then runs inline."""
 
     def __init__(self, machine: Machine, life: Life) -> None:
         self._machine = machine
@@ -92,7 +93,7 @@ class SimThreads:
 
 
 class MemoryNote:
-    """See `cfs.fs.disk.whole.Note`."""
+    """An in-memory stand-in for a small, atomically replaced file."""
 
     def __init__(self, notes: dict[str, bytes], name: str) -> None:
         self._notes = notes
@@ -106,11 +107,11 @@ class MemoryNote:
 
 
 class SimPorts:
-    """See `cfs.fs.node.ports.Ports`."""
+    """The simulated implementation of `cfs.fs.node.ports.Ports`."""
 
     inline_log = True
     meta_reserve_bytes = 32 << 10
-    """So small that full disks use it up."""
+    """The metadata disk reserve, small enough that full-disk faults exhaust it."""
     core_count = 4
 
     def __init__(self, machine: Machine, life: Life) -> None:
@@ -168,16 +169,16 @@ class Machine:
         self.wall = SimWall(network.clock)
         self.monotonic = Monotonic()
         self.drift: float | None = None
-        """How wrong its monotonic clock may go; None: it tells true time."""
+        """Largest drift of the monotonic clock; None means that it shows true time."""
         self.version = THIS
-        """Of the software that is installed: its next process runs it."""
+        """The installed software version, which the next process will run."""
         self.off = True
         self.capacity = capacity
         self.disk = SimDisk(name, capacity=capacity)
         self.pairs = Pairs()
         self.notes: dict[str, bytes] = {}
         self.files: dict[str, bytes] = {}
-        """Its node's own directory."""
+        """The files of the node directory."""
         self.configuration = configuration or Configuration(
             meta=MetaSection(pack_after_s=4.0),
             storage=StorageSection(reserve_bytes=1 << 20),
@@ -191,11 +192,11 @@ class Machine:
         self.slow = 1.0
         self.restart_s = RESTART_S
         self.failures: list[str] = []
-        """What ended a life by itself."""
+        """The errors with which this machine's processes exited."""
         self.rotten = False
-        """What it keeps was damaged: a metadata node refuses to go on with that."""
+        """Whether the stored metadata was corrupted, so the node may refuse to run."""
         self.swapped = False
-        """A storage node has an empty disk in place of its own, and nobody said that it may."""
+        """Whether the storage disk was swapped for an empty one without `replace-disk`."""
 
     # --- for `SimThreads`
 
@@ -211,35 +212,35 @@ class Machine:
 
     @property
     def home(self) -> Any:
-        """The node's own directory, as the software that is installed has it."""
+        """The node directory, opened with the installed software version."""
         return self.version.module("tests.sim.homes").SimHome(self.files, self.name)
 
-    # --- lives
+    # --- process lifecycle
 
     @property
     def honest(self) -> bool:
-        """Whether the last life that ended by itself had a right to: a failed or full disk."""
-        troubled = bool(self.disk.faults) or self.disk.capacity < self.capacity
+        """Whether an injected fault, such as a failed or full disk, explains the last exit."""
+        disk_faulty = bool(self.disk.faults) or self.disk.capacity < self.capacity
         return (
             self.refuses
             or self.misses_disk
             or self.outdated
-            or (troubled and self.failures[-1].startswith(HONEST_ENDS))
+            or (disk_faulty and self.failures[-1].startswith(HONEST_ENDS))
         )
 
     @property
     def refuses(self) -> bool:
-        """Whether it ended because of damage, or for want of its log, and is to be rebuilt."""
+        """Whether the node exited over corruption or a missing log, and needs a rebuild."""
         return self.rotten and self.failures[-1].startswith(("Corrupt", "Refused"))
 
     @property
     def outdated(self) -> bool:
-        """Whether it ended because the cluster has risen beyond its software."""
+        """Whether the node exited because the cluster's feature level is too new for it."""
         return self.version is THIS and any(f.startswith("Newer") for f in self.failures[-1:])
 
     @property
     def misses_disk(self) -> bool:
-        """Whether it ended because it has not the disk that it had."""
+        """Whether the node exited because its disk was swapped."""
         return self.swapped and "cfs node replace-disk" in self.failures[-1]
 
     @property
@@ -252,7 +253,7 @@ class Machine:
         return self.life is not None and self.life.alive
 
     async def start(self, nursery: trio.Nursery, make: Callable[[Machine, Life], Any]) -> Life:
-        """Begin a life: `make(machine, life)` is an async function that runs until cancelled."""
+        """Start a process; `make(machine, life)` is an async function run until cancelled."""
         assert not self.up, self.name
         self.lives += 1
         if self.off and self.drift is not None:
@@ -261,7 +262,7 @@ class Machine:
         self.off = False
         self.life = life = Life(self.lives, self.version)
         self.network.power_on(self.name)
-        self.trace.line(f"{self.name} starts, life {life.number}")
+        self.trace.line(f"{self.name} starts, incarnation {life.number}")
         nursery.start_soon(self._live, life, make, name=f"{self.name}.{life.number}")
         return life
 
@@ -271,10 +272,10 @@ class Machine:
         try:
             with life.scope:
                 await make(self, life)
-        except Exception as error:  # noqa: BLE001 - what ends a life is judged below
+        except Exception as error:  # noqa: BLE001 - recorded and checked later
             reason = describe(error)
             if life.alive:
-                self.trace.line(f"{self.name} ended by itself: {reason}")
+                self.trace.line(f"{self.name} exited: {reason}")
                 self.failures.append(reason)
         finally:
             if life.alive:
@@ -298,7 +299,7 @@ class Machine:
         self._cancel()
 
     def cut_power(self, chance: random.Random | None) -> None:
-        """End the machine: what was not synced is lost, or with `chance` in part."""
+        """Power off the machine, losing all unsynced writes, or a random part with `chance`."""
         if not self.up:
             return
         assert self.life is not None
@@ -310,7 +311,7 @@ class Machine:
         self._cancel()
 
     def rot(self, chance: random.Random) -> None:
-        """Damage what a metadata node keeps: bytes of its log, or values of its state."""
+        """Corrupt a metadata node's log bytes or state values."""
         self.rotten = True
         logs = [n for n in self.disk._names if len(self.disk._names[n].now) > 200]
         if logs and chance.random() < 0.5:
@@ -321,10 +322,10 @@ class Machine:
         else:
             keys = list(self.pairs)
             self.pairs.rotten.update(chance.sample(keys, min(len(keys), chance.choice((1, 5, 50)))))
-        self.trace.line(f"{self.name}: what it keeps is damaged")
+        self.trace.line(f"{self.name}: stored metadata is corrupted")
 
     def lose_disk(self, *, all_of_it: bool = True) -> None:
-        """Put an empty disk in place of the one it had; else the pairs are on another."""
+        """Replace the disk with an empty one; `all_of_it` also erases the key-value store."""
         assert not self.up
         self.disk = SimDisk(f"{self.name}.{self.lives}", capacity=self.capacity)
         if all_of_it:
@@ -332,13 +333,13 @@ class Machine:
         self.trace.line(f"{self.name} has an empty disk in place of its own")
 
     def replace_disk(self) -> None:
-        """Do what `cfs node replace-disk` does."""
+        """Emulate `cfs node replace-disk`."""
         ledger = Ledger(MemoryNote(self.notes, DISKS), self.name)
         ledger.write(structs.replace(disk, given_up=True) for disk in ledger.read() or ())
         self.swapped = False
 
     def empty(self) -> None:
-        """Set aside what a metadata node keeps."""
+        """Discard a metadata node's log and state."""
         self.lose_disk()
         self.notes.pop(NOTE_NAME, None)
         self.rotten = False
@@ -357,14 +358,14 @@ class Machine:
         self.frozen = True
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Resume the process as SIGCONT does."""
         if self.frozen:
-            self.trace.line(f"{self.name} goes on")
+            self.trace.line(f"{self.name} resumes")
             thaw(self)
 
 
 def describe(error: BaseException) -> str:
-    """Say what ended a life, without addresses of objects."""
+    """Describe a process's fatal error deterministically, without object addresses."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(sorted({describe(e) for e in error.exceptions}))
     if isinstance(error, CfsError | OSError):
@@ -375,7 +376,7 @@ def describe(error: BaseException) -> str:
 
 
 def causes(error: BaseException) -> list[BaseException]:
-    """Give the exceptions below groups."""
+    """Return the leaf exceptions of nested exception groups."""
     if isinstance(error, BaseExceptionGroup):
         return [cause for inner in error.exceptions for cause in causes(inner)]
     return [error]

@@ -1,7 +1,7 @@
-"""The sequential models: a tree of names, and the bytes of one file.
+"""Sequential models of the namespace and of one file's contents.
 
-A tree is a frozenset of (parent, name, (kind, ino)); kinds are f, d, l. A child whose inode number
-nobody learnt has ("op", index) in its place.
+A tree is a frozenset of (parent, name, (kind, ino)); the kinds are f, d and l. A child whose inode
+number no client learnt has ("op", index) in its place.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _ANY = object()
 
 
 class TreeModel:
-    """Names below some directories that are always there."""
+    """Models the directory entries below a fixed set of base directories."""
 
     def __init__(self, bases: tuple[int, ...]) -> None:
         self.bases = bases
@@ -24,7 +24,7 @@ class TreeModel:
 
     def step(self, state: Tree, op: Op) -> Tree | None:
         outcome = getattr(self, "_" + op.kind)(state, op, *op.args)
-        if isinstance(outcome, set):  # errors, any of these
+        if isinstance(outcome, set):  # the acceptable errnos
             if op.result is None:
                 return None
             return state if op.result[0] == "error" and op.result[1] in outcome else None
@@ -35,9 +35,9 @@ class TreeModel:
             return None
         return after if value is _ANY or value == op.result[1] else None
 
-    # --- within
+    # --- internals
 
-    def _there(self, state: Tree, ino: Any) -> bool:
+    def _exists(self, state: Tree, ino: Any) -> bool:
         return ino in self.bases or any(c == ("d", ino) for _, _, c in state)
 
     @staticmethod
@@ -45,7 +45,7 @@ class TreeModel:
         return next((c for p, n, c in state if p == parent and n == name), None)
 
     def _make(self, state: Tree, op: Op, parent: int, name: bytes, kind: str) -> Any:
-        if not self._there(state, parent):
+        if not self._exists(state, parent):
             return {errno.ENOENT}
         if self._child(state, parent, name) is not None:
             return {errno.EEXIST}
@@ -82,7 +82,7 @@ class TreeModel:
     def _link(self, state: Tree, _op: Op, ino: int, parent: int, name: bytes) -> Any:
         child = next((c for _, _, c in state if c[1] == ino), None)
         errors = set()
-        if child is None or not self._there(state, parent):
+        if child is None or not self._exists(state, parent):
             errors.add(errno.ENOENT)
         if self._child(state, parent, name) is not None:
             errors.add(errno.EEXIST)
@@ -92,7 +92,7 @@ class TreeModel:
 
     def _rename(self, state: Tree, _op: Op, parent: int, name: bytes, to: int, new: bytes) -> Any:
         child = self._child(state, parent, name)
-        if child is None or not self._there(state, to):
+        if child is None or not self._exists(state, to):
             return {errno.ENOENT}
         target = self._child(state, to, new)
         if child == target:
@@ -114,7 +114,7 @@ class TreeModel:
 
     @staticmethod
     def _below(state: Tree, ino: Any, above: Any) -> bool:
-        """Tell whether directory `ino` is `above` or lies below it."""
+        """Return whether directory `ino` is `above` or one of its descendants."""
         while ino is not None:
             if ino == above:
                 return True
@@ -135,14 +135,14 @@ class TreeModel:
         return state, _ANY
 
     def _list(self, state: Tree, op: Op, parent: int) -> Any:
-        if not self._there(state, parent):  # open while it was removed, it is empty
+        if not self._exists(state, parent):  # a directory removed while open lists as empty
             gone = op.result is not None and op.result[0] == "ok"
             return (state, ()) if gone else {errno.ENOENT}
         return state, tuple(sorted((n, c[0]) for p, n, c in state if p == parent))
 
 
 def file_step(state: bytes, op: Op) -> bytes | None:
-    """One file: `write(offset, data)`, `append(data)`, `truncate(size)`, `replace`, `read`."""
+    """Apply an operation to a file's contents; return None if a read does not match."""
     args = op.args
     match op.kind:
         case "read":

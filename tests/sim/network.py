@@ -1,10 +1,10 @@
-"""The network: byte streams between hosts, with delay, loss of links, and what breaks.
+"""The simulated network: byte streams between hosts, with latency, partitions and resets.
 
-A stream is what TCP gives: bytes arrive in order or not at all. A blocked direction holds bytes
-back until it is open again; a broken connection delivers a part of what was under way and then ends
-or is reset; a host without power says nothing. Loss, repetition and reordering of messages are
-done where messages are one-way: `FaultySender` in `watch`. Sending and receiving are those of the
-memory transport (`cfs.net.memory`).
+Streams behave like TCP: bytes arrive in order or not at all. A blocked direction holds bytes back
+until it is unblocked. A broken connection delivers part of the data in flight and is then closed or
+reset. A host without power is silent. Only one-way messages are dropped, duplicated and reordered,
+by `FaultySender` in `watch`. Sending and receiving come from the memory transport
+(`cfs.net.memory`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ END, RESET = b"", None
 
 
 class SimPipe(memory.Pipe):
-    """One direction of a connection; what is put in is under way for a while."""
+    """One direction of a connection, which delivers data after a delay."""
 
     def __init__(self, network: Network, source: str, target: str) -> None:
         super().__init__()
@@ -36,8 +36,8 @@ class SimPipe(memory.Pipe):
         self.target = target
         self.flight: deque[tuple[float, bytes | None]] = deque()
         self.flight_bytes = 0
-        self.dark = False
-        """Nothing arrives any more."""
+        self.dropping = False
+        """Whether the pipe silently drops all data."""
         self.last_due = 0.0
 
     @property
@@ -53,7 +53,7 @@ class SimPipe(memory.Pipe):
         self._send(END)
 
     def _send(self, piece: bytes | None) -> None:
-        if self.dark:
+        if self.dropping:
             return
         due = max(self.last_due, self.network.now() + self.network.delay(self.source, self.target))
         self.last_due = due
@@ -62,12 +62,12 @@ class SimPipe(memory.Pipe):
         self.network.clock.at(due, self.arrive)
 
     def arrive(self) -> None:
-        """Take in everything that is due, unless the way is blocked."""
+        """Deliver all data that is due, unless the direction is blocked."""
         if self.network.is_blocked(self.source, self.target):
             self.network.held.setdefault((self.source, self.target), []).append(self)
             return
         now = self.network.now()
-        while self.flight and self.flight[0][0] <= now and not self.dark:
+        while self.flight and self.flight[0][0] <= now and not self.dropping:
             self.take(self.flight.popleft()[1])
 
     def take(self, piece: bytes | None) -> None:
@@ -80,13 +80,13 @@ class SimPipe(memory.Pipe):
             self.data += piece
         self.waiting.unpark_all()
 
-    def darken(self) -> None:
-        self.dark = True
+    def drop_all(self) -> None:
+        self.dropping = True
         self.flight.clear()
 
 
 class SimConnection(memory.MemoryConnection):
-    """One end over two `SimPipe`s."""
+    """One end of a connection made of two `SimPipe`s."""
 
     def __init__(self, peer: Any, inbound: SimPipe, outbound: SimPipe) -> None:
         super().__init__(peer.role, peer.name, peer.serial, inbound, outbound)
@@ -104,9 +104,9 @@ class SimConnection(memory.MemoryConnection):
 
 
 class SimListener(memory.MemoryListener):
-    """Accepts what arrives; more than `memory.BACKLOG` at once are turned away."""
+    """Accepts connections, and refuses those beyond `memory.BACKLOG`."""
 
-    def take_in(self, connection: SimConnection) -> None:
+    def enqueue(self, connection: SimConnection) -> None:
         try:
             self.arrive.send_nowait(connection)
         except trio.WouldBlock:
@@ -114,7 +114,7 @@ class SimListener(memory.MemoryListener):
 
 
 class SimTransport:
-    """The transport of one process; its holder has this role, name and serial."""
+    """The transport of one process, identified by its role, name and serial."""
 
     def __init__(self, network: Network, process: Any) -> None:
         self.network = network
@@ -138,28 +138,28 @@ class SimTransport:
         raise Unavailable(f"{host}:{port}: ETIMEDOUT")
 
     async def _connect(self, host: str, port: int) -> SimConnection:
-        network, here = self.network, self.process.name
-        await network.way(here, host)
+        network, source = self.network, self.process.name
+        await network.way(source, host)
         listener = network.listeners.get((host, port))
         if listener is None:
             if host in network.without_power:
                 await trio.sleep_forever()
             raise Unavailable(f"{host}:{port}: connection refused")
-        there = listener.owner
-        if there.role not in ("meta", "storage"):
-            raise Refused(f"{host}:{port} has role {there.role}, which serves nobody")
-        out, back = SimPipe(network, here, host), SimPipe(network, host, here)
-        ours = SimConnection(there, back, out)
+        server = listener.owner
+        if server.role not in ("meta", "storage"):
+            raise Refused(f"{host}:{port} has role {server.role}, which accepts no connections")
+        out, back = SimPipe(network, source, host), SimPipe(network, host, source)
+        ours = SimConnection(server, back, out)
         theirs = SimConnection(self, out, back)
         network.connections[out] = network.connections[back] = (out, back)
-        due = network.now() + network.delay(here, host)
-        network.clock.at(due, lambda: listener.take_in(theirs))
-        await network.way(host, here)
+        due = network.now() + network.delay(source, host)
+        network.clock.at(due, lambda: listener.enqueue(theirs))
+        await network.way(host, source)
         return ours
 
 
 class Network:
-    """Hosts are named by their process; every fault of links is here."""
+    """All links between hosts, and their faults; a host has the name of its process."""
 
     def __init__(self, clock: Any, chance: random.Random, trace: Trace) -> None:
         self.clock = clock
@@ -172,7 +172,7 @@ class Network:
         self.without_power: set[str] = set()
         self.opened = trio.lowlevel.ParkingLot()
         self.slow: dict[tuple[str, str], float] = {}
-        """Seconds of more delay, by direction."""
+        """Additional latency in seconds, by direction."""
         self.base_s = 0.0003
         self.jitter_s = 0.0005
         self.bytes = 0
@@ -189,7 +189,7 @@ class Network:
         self.trace.bytes(pipe.source, pipe.target, piece)
 
     async def way(self, source: str, target: str) -> None:
-        """Wait as long as one small packet takes from here to there."""
+        """Wait for one small packet to travel from `source` to `target`."""
         await trio.sleep(self.delay(source, target))
         while self.is_blocked(source, target):
             await self.opened.park()
@@ -200,56 +200,56 @@ class Network:
         return (source, target) in self.blocked
 
     def block(self, source: str, target: str) -> None:
-        """Hold back what goes one way; as often as it is blocked it must be opened."""
-        way = (source, target)
-        self.blocked[way] = self.blocked.get(way, 0) + 1
+        """Hold back traffic in one direction; each call needs a matching `unblock`."""
+        link = (source, target)
+        self.blocked[link] = self.blocked.get(link, 0) + 1
 
     def unblock(self, source: str, target: str) -> None:
-        way = (source, target)
-        self.blocked[way] -= 1
-        if not self.blocked[way]:
-            del self.blocked[way]
-            for pipe in self.held.pop(way, []):
+        link = (source, target)
+        self.blocked[link] -= 1
+        if not self.blocked[link]:
+            del self.blocked[link]
+            for pipe in self.held.pop(link, []):
                 pipe.arrive()
             self.opened.unpark_all()
 
     def break_connections(self, host: str, *, reset: bool, part: bool) -> int:
-        """End the connections of a host: `part` of what is under way still arrives."""
+        """Break a host's connections; with `part`, some data in flight still arrives."""
         pairs = {id(p): p for p in self.connections.values() if host in (p[0].source, p[0].target)}
         for out, back in pairs.values():
             self.break_pair(out, back, reset=reset, part=part)
         return len(pairs)
 
     def break_pair(self, out: SimPipe, back: SimPipe, *, reset: bool, part: bool) -> None:
-        """End one connection: mid-frame, if something was under way."""
+        """Break one connection, possibly in the middle of a frame."""
         for pipe in (out, back):
             pieces = [piece for _, piece in pipe.flight if piece]
             pipe.flight.clear()
             arrives = pieces[: self.chance.randrange(len(pieces) + 1)] if part else []
-            if arrives:  # a stream: only the last that arrives can be cut
+            if arrives:  # in a stream, only the last delivered piece can be truncated
                 arrives[-1] = arrives[-1][: self.chance.randrange(1, len(arrives[-1]) + 1)]
             for piece in arrives:
                 pipe.take(piece)
-            pipe.dark = True
+            pipe.dropping = True
             pipe.take(RESET if reset else END)
             self.connections.pop(pipe, None)
 
     def silence(self, host: str) -> None:
-        """Cut the power of a host: its peers hear nothing."""
+        """Power off a host without any signal to its peers."""
         self.without_power.add(host)
         for out, back in list(self.connections.values()):
             if host in (out.source, out.target):
-                out.darken()
-                back.darken()
+                out.drop_all()
+                back.drop_all()
         self.forget(host)
 
     def forget(self, host: str) -> None:
-        """Drop what a host listened at."""
+        """Remove a host's listeners."""
         for address in [a for a in self.listeners if a[0] == host]:
             del self.listeners[address]
 
     def power_on(self, host: str) -> None:
-        """Have a host answer again: what is left of old connections is reset."""
+        """Make a host reachable again and reset its old connections."""
         if host in self.without_power:
             self.without_power.discard(host)
             for pipe, (out, back) in list(self.connections.items()):

@@ -1,13 +1,13 @@
-"""What the next version of the product knows and this one does not; see `versions`.
+"""The features that the simulated next version adds to the product; see `versions`.
 
-It has one level more, and what comes with it follows `docs/design/formats.md`:
+That version has one more feature level, whose additions follow `docs/design/formats.md`:
 
 * a field: an inode has a *label*, a number that programs set and `stat` shows;
-* commands and records: a shard keeps *notes* under keys of their own, the root group a *motto*;
-* a method (`meta.note`), a command for operators (`motto`), and more in each hello.
+* commands and records: a shard stores *notes* under new keys, and the root group a *motto*;
+* an RPC method (`meta.note`), an administrative command (`motto`), and a new hello field.
 
-Each function below changes one module of the copy, right after that was run. No annotation here is
-a text: the types are those of the copy.
+Each function below patches one module of the copy right after it is executed. Annotations must not
+be strings here, because they refer to the types of the copy.
 """
 
 from collections.abc import Callable
@@ -20,29 +20,29 @@ import msgspec
 from cfs.core.errors import Refused
 
 CHANGES: dict[str, Callable[[Any, Any], None]] = {}
-"""By the module that they change: functions of it and of its version."""
+"""Patch functions by module name; each takes the module and its `Version`."""
 NOTE_PREFIX = b"~"
 MOTTO_KEY = b"~"
 NOTE_NUMBER = 250
 
 
 def changes(name):
-    """Enter a function that changes this module."""
+    """Return a decorator that registers a patch for module `name`."""
 
-    def enter(change):
+    def register(change):
         CHANGES[name] = change
         return change
 
-    return enter
+    return register
 
 
 def level_of(version):
-    """Give the level that all this comes with."""
+    """Return the feature level that introduces the new features."""
     return version.module("cfs.core.levels").newest()
 
 
 def since(version):
-    """Give the mark of a field that comes with it."""
+    """Return the annotation that marks a field as part of the new feature level."""
     return version.module("cfs.core.levels").Since(level_of(version))
 
 
@@ -62,7 +62,7 @@ def _hello(hello, _version):
     hello.OURS = Hello(format_max=hello.levels.newest())
 
 
-# --- a field: where it is stored, where it is shown, who sets it
+# --- a new field: its record, its response and its request
 
 
 @changes("cfs.core.meta.records")
@@ -95,27 +95,27 @@ def _meta(meta, version):
 
 @changes("cfs.core.meta.change")
 def _change(change, _version):
-    plain = change.attributes
+    original = change.attributes
 
-    def attributes(there, op, now, *, resized):
-        label = there.label if op.label is None else op.label
-        return {**plain(there, op, now, resized=resized), "label": label}
+    def attributes(inode, op, now, *, resized):
+        label = inode.label if op.label is None else op.label
+        return {**original(inode, op, now, resized=resized), "label": label}
 
     change.attributes = attributes
 
 
 def known(files, version):
-    """Tell whether the cluster knows all this."""
+    """Return whether the cluster has reached the new feature level."""
     return files.client.router.level() >= level_of(version)
 
 
-def require(what, *, is_known):
-    """Refuse what the cluster does not know yet."""
-    if not is_known:
-        raise Refused(f"{what} come with cfs admin upgrade finish")
+def require(feature, *, supported):
+    """Raise Refused if the cluster does not support a feature yet."""
+    if not supported:
+        raise Refused(f"{feature} require cfs admin upgrade finish")
 
 
-# --- a command and a record of shards, and the method that has them made
+# --- a new shard command, its record and its RPC method
 
 
 @changes("cfs.core.meta.commands")
@@ -126,11 +126,11 @@ def _commands(commands, version):
         name: bytes
         text: bytes
 
-    known = tuple[commands.Command | Note, ...]
+    command_types = tuple[commands.Command | Note, ...]
 
     class Batch(msgspec.Struct, frozen=True, array_like=True):
         time_ns: int
-        commands: known
+        commands: command_types
 
     commands.Note, commands.Batch = Note, Batch
     commands._decode_batch = msgspec.msgpack.Decoder(Batch).decode
@@ -140,24 +140,24 @@ def _commands(commands, version):
 def _shard(shard, version):
     records = version.module("cfs.core.meta.records")
 
-    class Kept(msgspec.Struct, frozen=True, array_like=True):
+    class NoteRecord(msgspec.Struct, frozen=True, array_like=True):
         text: bytes
         times: int
 
-    codec = records.Codec(Kept)
+    codec = records.Codec(NoteRecord)
 
     def note(draft, command):
         key = NOTE_PREFIX + command.name
         before = draft.get(key)
         times = 1 if before is None else codec.decode(before).times + 1
-        draft.put(key, codec.encode(Kept(command.text, times), draft.state.epoch))
+        draft.put(key, codec.encode(NoteRecord(command.text, times), draft.state.epoch))
         return shard.Done()
 
     shard._RUN[version.module("cfs.core.meta.commands").Note] = note
 
 
 class TakeNote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Keep a text under a name, in this shard."""
+    """Request to store a text under a name in one shard."""
 
     shard: int
     name: bytes
@@ -176,8 +176,8 @@ def _methods(methods, _version):
 @changes("cfs.fs.meta.service")
 def _service(service, _version):
     class MetaService(service.MetaService):
-        def __init__(self, **given):
-            super().__init__(**given)
+        def __init__(self, **kwargs):
+            super().__init__(**kwargs)
             self.handlers = {**self.handlers, "meta.note": self._note}
 
         async def _note(self, _context, request, _payload):
@@ -191,14 +191,14 @@ def _service(service, _version):
 @changes("cfs.fs.client.files")
 def _files(files, version):
     async def note(self, shard, name, text):
-        """Have a shard keep a text; it is durable on return."""
-        require("notes", is_known=known(self, version))
+        """Store a text in a shard; it is durable on return."""
+        require("notes", supported=known(self, version))
         request = TakeNote(shard=shard, name=name, text=text)
         await self.client.session.read(shard, "meta.note", request, deadline=self.client.deadline())
 
     async def set_label(self, ino, label):
-        """Label an inode. Raises Refused before every node knows labels."""
-        require("labels", is_known=self.knows_news())
+        """Label an inode. Raises Refused until every node supports labels."""
+        require("labels", supported=self.knows_news())
         return await self.attributes.change(files.meta.SetAttr(ino=ino, label=label))
 
     files.Files.note = note
@@ -206,7 +206,7 @@ def _files(files, version):
     files.Files.knows_news = lambda self: known(self, version)
 
 
-# --- a command and a record of the root group, and the operator's word for it
+# --- a new root command, its record and its administrative request
 
 
 @changes("cfs.core.root.commands")

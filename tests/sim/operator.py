@@ -1,6 +1,7 @@
-"""What an operator does to a cluster that runs: `root.admin` from a machine of its own, repeated.
+"""A simulated operator who sends `root.admin` commands from a separate machine, with retries.
 
-A command whose answer was lost may have taken effect: who sends it again reads a refusal as that.
+A command whose response was lost may have taken effect, so callers must interpret the refusal of a
+retry accordingly.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Retryable
 from tests.sim.machine import Life, Machine
 
 PAUSE_S = 0.3
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 JOB_S = 90.0
 GRACE_S = 8.0
-"""Longer than a fault keeps a node down: nobody's data is re-homed but of what is lost."""
+"""Grace period for missing nodes: longer than any outage, so only lost nodes are rebuilt."""
 
 
 class Operator:
@@ -29,52 +30,52 @@ class Operator:
         self._count = 0
 
     async def command(self, name: str, /, **arguments: Any) -> dict[str, Any]:
-        """Have the root leader run a command. Raises what it answers; DeadlineExceeded."""
+        """Run a command on the root leader. Raises the leader's error or DeadlineExceeded."""
         request = root.Admin(command=name, arguments=arguments)
-        found: dict[str, Any] = (await self.ask("root.admin", request)).value
+        result: dict[str, Any] = (await self.call("root.admin", request)).value
         self._cluster.trace.counts[f"operator {name}"] += 1
-        return found
+        return result
 
-    async def ask(self, method: str, request: Any) -> Any:
-        """Ask the root leader. Raises what it answers; DeadlineExceeded."""
+    async def call(self, method: str, request: Any) -> Any:
+        """Send an RPC to the root leader. Raises the leader's error or DeadlineExceeded."""
         cluster = self._cluster
         self._count += 1
         machine = cluster.machine("admin", f"{cluster.name}admin{self._count}")
         cluster.enrol(machine)
-        answer: list[Any] = []
+        responses: list[Any] = []
 
         async def main(_machine: Machine, life: Life) -> None:
             process = life.process(machine, "process.Process")
             async with trio.open_nursery() as nursery:
                 await nursery.start(process.pool.run)
                 await nursery.start(process.view.run)
-                answer.append(await _asked(process, method, request))
+                responses.append(await _call_with_retries(process, method, request))
                 nursery.cancel_scope.cancel()
 
         life = await machine.start(cluster.nursery, main)
         await life.ended.wait()
         del cluster.machines[machine.name]
-        cluster.trace.line(f"operator {method} {request} -> {answer}")
-        found = answer[0] if answer else DeadlineExceeded(f"{method}: {machine.failures}")
-        if isinstance(found, CfsError):
-            raise found
-        return found
+        cluster.trace.line(f"operator {method} {request} -> {responses}")
+        result = responses[0] if responses else DeadlineExceeded(f"{method}: {machine.failures}")
+        if isinstance(result, CfsError):
+            raise result
+        return result
 
     async def job(self, kind: str, /, **spec: Any) -> str:
-        """Start a job and wait for its end; give its last state, or why it was not started."""
+        """Run a job and return its final state, or the reason why it did not start."""
         try:
             number = (await self.command("job_start", kind=kind, spec=spec))["id"]
         except CfsError as error:
             started = re.fullmatch(r"job (\d+) .* does that already and .*", str(error))
             if started is None:
                 return f"not started: {error}"
-            number = int(started[1])  # the answer was lost, or it began by itself
+            number = int(started[1])  # the response was lost, or the job started automatically
         state = await self.follow(number)
         self._cluster.trace.counts[f"job {kind} {state}"] += 1
         return state
 
     async def follow(self, number: int) -> str:
-        """Wait for the end of a job; give its last state."""
+        """Wait for a job to finish and return its last state."""
         state = "?"
         with trio.move_on_after(JOB_S):
             while state not in {"done", "failed", "cancelled"}:
@@ -85,14 +86,14 @@ class Operator:
                     continue
         return state
 
-    def tell(self, text: str) -> None:
-        """Note why something was not done."""
+    def log(self, text: str) -> None:
+        """Record in the trace why an action was skipped."""
         self._cluster.trace.line(text)
 
 
-async def _asked(process: Any, method: str, request: Any) -> Any:
+async def _call_with_retries(process: Any, method: str, request: Any) -> Any:
     error: CfsError = DeadlineExceeded(method)
-    with trio.move_on_after(PATIENCE_S):
+    with trio.move_on_after(TIMEOUT_S):
         while True:
             try:
                 return await process.leader.ask(method, request, timeout_s=15)

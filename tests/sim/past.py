@@ -1,4 +1,4 @@
-"""What snapshots show: read at the end, and held against the moment when they were taken."""
+"""Reads snapshots after a run, to check them against the state when they were taken."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from tests.sim.workload import ROOT, Worker
 
 
 async def look_back(worker: Worker, snapshot: str, began: float, ended: float) -> None:
-    """Read what a snapshot shows, as reads at a moment between `began` and `ended`."""
+    """Add a snapshot's contents to the history as reads between `began` and `ended`."""
     files, world = worker.files, worker.world
     top = (await files.lookup(ROOT, b".snapshots")).ino
     top = (await files.lookup(top, snapshot.encode())).ino

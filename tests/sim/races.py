@@ -1,4 +1,4 @@
-"""Processes that use inodes while others remove their names, and bystander files beside them.
+"""Processes that use inodes while others unlink them, and write unrelated bystander files.
 
 A kernel looks a name up and uses the inode later, so a client is asked to open, truncate and change
 inodes that have just lost their last name or are being reclaimed. Such a call may find the inode
@@ -24,14 +24,14 @@ from tests.sim.explanations import Explanations
 
 NAMES = (b"x", b"y")
 RATE = 12.0
-"""Steps a second and process."""
+"""Steps per second in each process."""
 PAUSES_S = (0.0, 0.0, 0.002, 0.01, 0.02, 0.03)
-"""Between two calls of a step: about what a queued removal takes to reach its shard."""
-ORDINARY = frozenset({errno.ENOENT, errno.EEXIST, errno.ENODATA, errno.ENOSPC, errno.EDQUOT})
+"""Pauses within a step: about the time a queued unlink takes to reach its shard."""
+EXPECTED_ERRNOS = frozenset({errno.ENOENT, errno.EEXIST, errno.ENODATA, errno.ENOSPC, errno.EDQUOT})
 
 
 class Races:
-    """The directories that are raced in, and the bystanders that must be there in the end."""
+    """The directories used for races, and the bystander files that must survive."""
 
     def __init__(self, explanations: Explanations) -> None:
         self.explanations = explanations
@@ -43,46 +43,50 @@ class Races:
             self.directories.append((await files.mkdir(1, b"race%d" % number, 0o755)).ino)
 
     async def missing(self, files: Files) -> list[str]:
-        """Read every bystander; describe those that are not as they were written."""
-        found = []
+        """Read every bystander file and describe those that are missing or changed."""
+        violations = []
         for (directory, name), data in self.bystanders.items():
             try:
                 fh = await files.open((await files.lookup(directory, name)).ino, os.O_RDONLY)
-                there: bytes | CfsError = await files.read(fh, 0, len(data) + 1)
+                actual: bytes | CfsError = await files.read(fh, 0, len(data) + 1)
                 await files.release(fh)
             except CfsError as error:
-                there = error
-            if there != data:
-                found.append(f"bystander {name!r} was written and closed, and is now {there!r}")
-        return found
+                actual = error
+            if actual != data:
+                violations.append(
+                    f"bystander {name!r} was written and closed, and is now {actual!r}"
+                )
+        return violations
 
 
 class Racer:
-    """One process of one life of a client."""
+    """One racing process on a client."""
 
     def __init__(self, races: Races, files: Files, name: str, directory: int, seed: str) -> None:
         self.files = files
         self.name = name
         self.directory = directory
         self.written: dict[tuple[int, bytes], bytes] = {}
-        """Its bystanders. They count once the client has closed with its session intact."""
+        """This racer's bystander files, checked if the client closes with its session intact."""
         self._explanations = races.explanations
         self._chance = random.Random(f"{seed}/{name}")
         self._count = 0
 
-    async def run(self, goes_on: Callable[[], bool]) -> None:
+    async def run(self, should_continue: Callable[[], bool]) -> None:
         steps = (self._create, self._remove, self._rename, self._use, self._use, self._bystander)
-        while goes_on():
-            await self._judged(self._chance.choice(steps)())
+        while should_continue():
+            await self._checked(self._chance.choice(steps)())
             await trio.sleep(self._chance.expovariate(RATE))
 
-    async def _judged(self, call: Awaitable[Any], ordinary: frozenset[int] = ORDINARY) -> None:
+    async def _checked(
+        self, call: Awaitable[Any], expected: frozenset[int] = EXPECTED_ERRNOS
+    ) -> None:
         try:
             await call
         except CfsError as error:
             if not isinstance(error, FsError):
                 self._explanations.met(error, "a race")
-            elif error.errno not in ordinary:
+            elif error.errno not in expected:
                 self._explanations.needs_expiry(f"a race: {error!r}")
 
     async def _pause(self) -> None:
@@ -102,7 +106,7 @@ class Racer:
             await self.files.flush(fh)
 
         try:
-            await self._judged(use(), frozenset({errno.ENOSPC, errno.EDQUOT}))
+            await self._checked(use(), frozenset({errno.ENOSPC, errno.EDQUOT}))
         finally:
             await self.files.release(fh)
 
@@ -117,7 +121,7 @@ class Racer:
         await self.files.rename(self.directory, old, self.directory, new)
 
     async def _use(self) -> None:
-        """Find an inode, mostly remove its name, and then use the inode by its number."""
+        """Look up an inode, usually unlink it, and then use it by its number."""
         files, name = self.files, self._chance.choice(NAMES)
         if self._chance.random() < 0.5:
             ino = await self._write(name, b"short-lived")

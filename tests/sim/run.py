@@ -1,4 +1,4 @@
-"""One run of one seed: make a cluster, work while things fail, heal, check everything."""
+"""One run of one seed: create a cluster, run clients under faults, heal, and check."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from tests.sim.workload import Plan, Worker, World
 HEAL_S = 180.0
 SETTLE_S = 120.0
 OPERATIONS = (230, 280, 350)
-"""What all clients owe: with what others besides them do, more than 300 are checked on average."""
-REST_S = 120.0
-"""Until what is stored has come down to what is needed; a tenth of what a real cluster may take."""
+"""Total client operations per run; with other readers, over 300 are checked on average."""
+RECLAIM_TIMEOUT_S = 120.0
+"""Timeout for space reclamation: a tenth of the time allowed on a real cluster."""
 LONG = 0.1
 """Share of runs in which clients work for `LONG_S`: more than twice as long as a session lives."""
 LONG_S = 9.0
-NOBODY_ANSWERED = "Unavailable: no meta node gave the cluster map"
-"""May end a client that starts while nobody answers it."""
+NO_MAP_ERROR = "Unavailable: no meta node gave the cluster map"
+"""The error with which a client may exit if it starts while no metadata node responds."""
 
 
 @dataclasses.dataclass(kw_only=True)
 class Report:
-    """What a run was and found."""
+    """The statistics and violations of one run."""
 
     seed: int
     digest: str = ""
@@ -63,7 +63,7 @@ class Report:
 
 @dataclasses.dataclass(kw_only=True)
 class Options:
-    """What a seed decides, and what a caller may decide instead."""
+    """A seed, and overrides for the parameters that it would choose."""
 
     seed: int
     work_s: float = 0.0
@@ -71,19 +71,19 @@ class Options:
     shape: Shape | None = None
     show: bool = False
     focus: tuple[str, ...] = ()
-    """Kinds of faults to draw from; empty: the swarm's choice."""
+    """Fault kinds to draw from; if empty, the seed chooses."""
     length_s: float = 0.0
     """How long each fault lasts; 0: the seed's choice."""
     plan: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """What of the clients' plan is not the seed's choice."""
+    """Overrides for attributes of the workload `Plan`."""
     brief: bool = False
-    """Only say whether it fails."""
+    """Whether to report a failure without diagnosing it."""
     sites: bool = False
-    """Two sites; see `tests.sim.sites`."""
+    """Whether to simulate two sites; see `tests.sim.sites`."""
 
 
 def run_seed(options: Options) -> Report:
-    """Run a seed. Never raises for what the product does: that is a violation."""
+    """Run a seed. Exceptions from the product are reported as violations, never raised."""
     report = Report(seed=options.seed)
     began = time.process_time()
 
@@ -101,7 +101,7 @@ def run_seed(options: Options) -> Report:
         simulate(main, options.seed)
     except BaseExceptionGroup as error:
         report.violations.append(f"the run ended: {_texts(error)}")
-    except Exception as error:  # noqa: BLE001 - whatever it is, the run failed
+    except Exception as error:  # noqa: BLE001 - any exception fails the run
         report.violations.append(f"the run ended: {_texts(error)}")
     report.cpu_s = time.process_time() - began
     return report
@@ -109,12 +109,12 @@ def run_seed(options: Options) -> Report:
 
 def _sites(options: Options, clock: Any, report: Report) -> SitesRun:
     trace = tracing(clock, show=options.show)
-    Run.hurry(random.Random(f"{options.seed}/space"))
+    Run.speed_up_reclamation(random.Random(f"{options.seed}/space"))
     return SitesRun(options, clock, report, trace)
 
 
 def tracing(clock: Any, *, show: bool) -> Trace:
-    """Have the product's log go into a new trace."""
+    """Return a new trace that receives the product's log."""
     trace = Trace(clock, show=show)
     structlog.configure(
         processors=[trace.log], logger_factory=structlog.ReturnLoggerFactory(),
@@ -124,7 +124,7 @@ def tracing(clock: Any, *, show: bool) -> Trace:
 
 
 class Run:
-    """The acts of a run."""
+    """The phases of one simulation run."""
 
     def __init__(self, options: Options, clock: Any, report: Report) -> None:
         seed = f"{options.seed}"
@@ -152,7 +152,7 @@ class Run:
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
         everywhere("cfs.fs.root.segments.collector", GRACE_S=self.plan.grace_s)
-        self.hurry(random.Random(f"{seed}/space"))
+        self.speed_up_reclamation(random.Random(f"{seed}/space"))
         own_every = random.Random(f"{seed}/outcomes").choice((1, 2, 16))
         everywhere("cfs.fs.meta.replicas.applier", OWN_EVERY=own_every)
         self.schedule = options.schedule
@@ -175,8 +175,8 @@ class Run:
         self.seed = seed
 
     @staticmethod
-    def hurry(chance: random.Random) -> None:
-        """Have space come back within seconds: how long that waits keeps nothing safe."""
+    def speed_up_reclamation(chance: random.Random) -> None:
+        """Shorten space reclamation delays to seconds; safety must not depend on them."""
         everywhere(
             "cfs.fs.root.segments.compactor",
             PERIOD_S=chance.choice((0.5, 2.0)),
@@ -230,7 +230,7 @@ class Run:
             raise AssertionError(machine.failures[0])
 
     async def _client(self, number: int) -> None:
-        """Live, die and come back until the time is over."""
+        """Run one client, restarting it after each crash until the workload ends."""
         name = f"client{number + 1}"
         machine = self.cluster.new_client(name)
         self.world.left[name] = self.quota
@@ -268,8 +268,8 @@ class Run:
             self.history.lost(key, ended=True)
             self.world.leaving.discard(name)
             for failure in machine.failures[ends:]:
-                if not failure.startswith((*HONEST_ENDS, NOBODY_ANSWERED)):
-                    self.report.violations.append(f"{key} ended by itself: {failure}")
+                if not failure.startswith((*HONEST_ENDS, NO_MAP_ERROR)):
+                    self.report.violations.append(f"{key} exited unexpectedly: {failure}")
             await trio.sleep(0.5 * chance.random())
 
     def _racers(self, files: Any, key: str, number: int) -> list[Racer]:
@@ -290,14 +290,15 @@ class Run:
         self.trace.line("healed")
 
     async def _read_all(self) -> None:
-        """Let a new client read everything, as the last operations of the history.
+        """Read everything from a new client, as the last operations of the history.
 
-        In every other run as many storage nodes as may be lost have no power meanwhile.
+        In half of the runs, as many storage nodes as the profile tolerates are powered off
+        meanwhile.
         """
-        away = self._away()
-        for each in away:
-            self.cluster.held_down.add(each.name)
-            each.cut_power(None)
+        offline = self._choose_offline()
+        for store in offline:
+            self.cluster.held_down.add(store.name)
+            store.cut_power(None)
         machine = self.cluster.new_client("reader")
 
         async def work(files: Any, _life: Any) -> None:
@@ -314,8 +315,8 @@ class Run:
                 await worker.did("tree", "list", (base,), lambda b=base: worker._listed(b))
                 for name in (b"a", b"b", b"c", b"d"):
                     await worker._lookup(base, name)
-            for taken in self.history.snapshots:
-                await look_back(worker, *taken)
+            for snapshot in self.history.snapshots:
+                await look_back(worker, *snapshot)
             self.report.violations += await self.world.races.missing(files)
             self.trace.counts["bystanders read"] = len(self.world.races.bystanders)
             self.trace.line("everything is read")
@@ -330,8 +331,8 @@ class Run:
         if scope.cancelled_caught:
             self.report.violations.append("not everything could be read after healing")
 
-    def _away(self) -> list[Machine]:
-        """Choose storage nodes to read without: those whose bytes were damaged before others."""
+    def _choose_offline(self) -> list[Machine]:
+        """Choose storage nodes to power off for the final read, the corrupted one first."""
         chance = random.Random(f"{self.seed}/away")
         if chance.random() < 0.5:
             return []
@@ -349,35 +350,33 @@ class Run:
             await trio.sleep(0.5)
             why = checks.unsettled(self.cluster)
         if why is not None:
-            self.report.violations.append(f"not quiet: {why}")
+            self.report.violations.append(f"not quiescent: {why}")
         with contextlib.suppress(trio.TooSlowError):
             await self.cluster.whole(30)
         self.report.violations += await self.nemesis.limits.check()
-        await self._rested()
+        await self._wait_for_reclamation()
 
-    async def _rested(self) -> None:
-        """Wait until space has come back."""
-        limit = self.clock.now + REST_S
+    async def _wait_for_reclamation(self) -> None:
+        """Wait until unused space has been reclaimed."""
+        limit = self.clock.now + RECLAIM_TIMEOUT_S
         while (why := space.excess(self.cluster, checks.leaders(self.cluster))) is not None:
             if self.clock.now > limit:
-                self.report.violations.append(f"space does not come back: {why}")
+                self.report.violations.append(f"space is not reclaimed: {why}")
                 return
             await trio.sleep(2.0)
 
     def _check(self) -> None:
         report, cluster = self.report, self.cluster
         for machine in cluster.metas():
-            machine.pairs.rotten.clear()  # damage that nobody has met is not the checks' to meet
-        found, report.checked, report.undecided = checks.histories(
+            machine.pairs.rotten.clear()  # corruption that no node read must not fail the checks
+        violations, report.checked, report.undecided = checks.histories(
             self.history, tuple(self.world.bases), brief=self.options.brief
         )
-        counts = (
-            self.trace.counts
-        )  # locks are checked by `checks.locks`, syncs by what must be there
-        asides = sum(counts[n] for n in ("lock taken", "lock refused", "fsync acknowledged"))
-        report.checked += asides
-        report.operations += asides
-        report.violations += found
+        counts = self.trace.counts  # `checks.locks` checks locks, and the history checks syncs
+        other_ops = sum(counts[n] for n in ("lock taken", "lock refused", "fsync acknowledged"))
+        report.checked += other_ops
+        report.operations += other_ops
+        report.violations += violations
         report.violations += checks.locks(self.world.held)
         report.violations += checks.notes(cluster, self.world.notes)
         report.violations += checks.replicas(cluster)
@@ -392,6 +391,6 @@ class Run:
 def _texts(error: BaseException) -> str:
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(sorted({_texts(e) for e in error.exceptions}))
-    if isinstance(error, trio.TrioInternalError):  # raised between turns: by the clock or its calls
+    if isinstance(error, trio.TrioInternalError):  # raised by the clock or its callbacks
         return _texts(error.__cause__ or error.__context__ or AssertionError())
     return f"{type(error).__name__}: {error}"

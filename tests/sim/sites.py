@@ -1,19 +1,19 @@
-"""Two sites: one follows the other while nodes, leaders and the link between them fail.
+"""Simulates replication between two sites while nodes, leaders and the link fail.
 
-`python -m tests.sim --sites --seeds 1..20`. Each site is a whole cluster; `cfs.fs.root.sites` and the
-link between them (`cfs.fs.node.site_link.linked`) run as in production. Not simulated: how a site gets
-its identity at the other one, which lies below the transport port as TLS does.
+Run with `python -m tests.sim --sites --seeds 1..20`. Each site is a complete cluster.
+`cfs.fs.root.sites` and the link (`cfs.fs.node.site_link`) run as in production. Enrolling one site
+at the other is not simulated: like TLS, it lies below the transport port.
 
-Writers put numbered files into directories of several shards, one step after another, so what is
-there at one moment is the first N of each writer: anything else is a mixture. These directories
-share a stem, so failback takes them for one application. Checked are
+Writers put numbered files into directories on several shards, one at a time, so a consistent state
+has exactly the first N files of each writer. The directory names share a stem, so failback treats
+them as one application. The checks are:
 
-* every look at the site that follows: one moment, whole, and not older than it says;
-* a takeover with both sites up loses nothing, however often it is interrupted;
-* one without the other site loses no more than was said; when that one comes back and `failback`
-  has run, the promoted site's files are all there and none is replaced, each writer's directory of
-  its own is merged, and the old primary's other files are in its snapshot and listed as set aside;
-* at last both sites show the same, and each is whole by itself.
+* every read of the secondary sees one complete recovery point, no older than reported;
+* a planned failover loses nothing, however often it is interrupted;
+* a forced failover loses no more than it reported. After the old primary returns and `failback` has
+  run, all of the promoted site's files exist and none is replaced, each writer's private directory
+  is merged, and the old primary's other files are in its snapshot and listed as set aside;
+* in the end both sites have the same contents, and each is internally consistent.
 """
 
 from __future__ import annotations
@@ -56,36 +56,36 @@ if TYPE_CHECKING:
     from tests.sim.run import Options, Report
 
 A, B = "a.", "b."
-WAYS = 3
-"""Directories that files go to, and as many that they come from."""
+DIRECTORY_COUNT = 3
+"""Number of source directories, and of target directories, for the writers' renames."""
 WRITERS = 2
 SHARED = b"shared"
 PERIOD_S = 1.0
 SMALL, LARGE = 40, 90_000
 FINAL_S = 240.0
-PATIENCE_S = 150.0
-"""For a change of roles, with faults."""
+TIMEOUT_S = 150.0
+"""Timeout for a failover or failback under faults."""
 CLOCKS_APART_S = 1000.0
 
 
-class Visitor(SimPorts):
-    """The machine of a metadata node, as its process at the other site sees it."""
+class SiteLinkPorts(SimPorts):
+    """The ports that a metadata node uses to connect to the other site."""
 
-    def __init__(self, machine: Machine, life: Life, title: str, there: Cluster) -> None:
+    def __init__(self, machine: Machine, life: Life, title: str, remote: Cluster) -> None:
         super().__init__(machine, life)
         self.machine, self.title = machine, title
         self.home = SimHome(machine.files, f"{machine.name}/site")
-        member = Membership(node_id=0, name=title, role="site", cluster_id=there.cluster_id)
-        self.home.enrol(member, there.newest_map(), master_key=there.master_key)
+        member = Membership(node_id=0, name=title, role="site", cluster_id=remote.cluster_id)
+        self.home.enrol(member, remote.newest_map(), master_key=remote.master_key)
 
     def network(self, counters: Any) -> SimTransport:
-        made = super().network(counters)
-        made.role, made.name = "site", self.title
-        return made
+        transport = super().network(counters)
+        transport.role, transport.name = "site", self.title
+        return transport
 
 
 class SimLinks:
-    """In the place of `cfs.fs.node.site_link.SiteLinks`."""
+    """The simulated replacement for `cfs.fs.node.site_link.SiteLinks`."""
 
     sites: dict[str, Cluster]
 
@@ -93,21 +93,21 @@ class SimLinks:
         self._name = str(directory)
 
     async def enrol(self, replica: Any, token: str) -> None:
-        """Both sites know each other from the start."""
+        """Do nothing: the simulated sites are paired from the start."""
 
     async def forget(self, replica: Any) -> None:
-        """They go on doing so."""
+        """Do nothing: the simulated sites stay paired."""
 
     def known(self, _state: object) -> bool:
         return True
 
     @asynccontextmanager
     async def connect(self, _replica: Any) -> AsyncIterator[SiteLink]:
-        here = self.sites[self._name[: len(A)]]
-        there = self.sites[B if here.name == A else A]
-        machine = here.machines[self._name]
+        local = self.sites[self._name[: len(A)]]
+        remote = self.sites[B if local.name == A else A]
+        machine = local.machines[self._name]
         assert machine.life is not None
-        ports = Visitor(machine, machine.life, here.title, there)
+        ports = SiteLinkPorts(machine, machine.life, local.title, remote)
         async with linked(
             lambda handlers: Process(Path("-"), handlers=handlers, ports=ports)
         ) as link:
@@ -115,7 +115,7 @@ class SimLinks:
 
 
 class Writer:
-    """One writer's steps, at whichever site it works; it survives its clients."""
+    """One writer at one site, whose progress survives client restarts."""
 
     def __init__(self, run: SitesRun, site: str, number: int) -> None:
         self._run = run
@@ -124,23 +124,23 @@ class Writer:
         self.done: list[float] = []
         """When each step was acknowledged."""
         self.stopped = False
-        """The site takes no more changes."""
+        """Whether the writer's site has become read-only."""
         self.shares = number in (0, WRITERS)
-        """It replaces a file that another one replaces at the other site."""
+        """Whether this writer replaces the file that is also replaced at the other site."""
         self.shared = 0
-        """The last version that was acknowledged."""
+        """The last acknowledged version of the shared file."""
         self.replaced: set[bytes] = set()
-        """What it had in hand when it replaced the file: gone by its own will."""
+        """Versions of the shared file that this writer saw and deliberately replaced."""
         self.set_aside = False
-        """A failback may leave its last steps out of the live tree; see `SitesRun._merged`."""
+        """Whether failback may omit this writer's last steps from the live tree."""
 
     def data(self, number: int) -> bytes:
-        """Give what a file has."""
+        """Return the contents of this writer's file `number`."""
         size = LARGE if number % 5 == 0 else SMALL
         return random.Random(f"{self.name}/{number}").randbytes(size)
 
     async def work(self, files: Any) -> None:
-        """Go on until told to stop, or refused."""
+        """Write files until the run ends or the site becomes read-only."""
         while not self._run.over and not self.stopped:
             try:
                 await self._step(files, len(self.done) + 1)
@@ -156,10 +156,13 @@ class Writer:
             await trio.sleep(0.4 * self._run.chance.random())
 
     async def _step(self, files: Any, number: int) -> None:
-        source, target = f"/way.from{number % WAYS}", f"/way.to{(number + 1) % WAYS}"
+        source, target = (
+            f"/way.from{number % DIRECTORY_COUNT}",
+            f"/way.to{(number + 1) % DIRECTORY_COUNT}",
+        )
         name = f"{self.name}.{number}"
-        if not await _there(files, f"{target}/{name}"):
-            if not await _there(files, f"{source}/{name}.whole"):
+        if not await _exists(files, f"{target}/{name}"):
+            if not await _exists(files, f"{source}/{name}.whole"):
                 await files.write_file(f"{source}/{name}", self.data(number), sync=True)
                 parent = (await files.walk(source)).ino
                 await files.rename(parent, name.encode(), parent, f"{name}.whole".encode())
@@ -167,21 +170,21 @@ class Writer:
             await files.rename(old, f"{name}.whole".encode(), new, name.encode())
         await files.make_directories(f"/own-{self.name}")
         await files.write_file(f"/own-{self.name}/{number}", b"%d" % number, sync=True)
-        if number % 3 == 0:  # what it had before is garbage, perhaps before it went over
+        if number % 3 == 0:  # the old contents become garbage, perhaps before they are replicated
             await files.write_file(f"/churn.{self.name}", self.data(5 * number), sync=True)
         await files.sync()
 
     async def _share(self, files: Any, number: int) -> None:
         new = f".{self.name}.new"
-        if await _there(files, f"/{new}"):
+        if await _exists(files, f"/{new}"):
             self.replaced.add(await files.read_file(f"/{new}"))
         await files.write_file(f"/{new}", f"{self.name} {number}".encode(), sync=True)
-        flags = RENAME_EXCHANGE if await _there(files, f"/{SHARED.decode()}") else RENAME_NOREPLACE
+        flags = RENAME_EXCHANGE if await _exists(files, f"/{SHARED.decode()}") else RENAME_NOREPLACE
         await files.rename(ROOT_INO, new.encode(), ROOT_INO, SHARED, flags)
         await files.sync()
 
 
-async def _there(files: Any, path: str) -> bool:
+async def _exists(files: Any, path: str) -> bool:
     try:
         await files.walk(path)
     except FsError as error:
@@ -192,7 +195,7 @@ async def _there(files: Any, path: str) -> bool:
 
 
 class SitesRun:
-    """The acts of a run; see `tests.sim.run.Run`."""
+    """The phases of a two-site simulation run; see `tests.sim.run.Run`."""
 
     def __init__(self, options: Options, clock: Any, report: Report, trace: Trace) -> None:
         self.seed = seed = f"{options.seed}/sites"
@@ -200,7 +203,7 @@ class SitesRun:
         self.chance = chance = random.Random(seed)
         network = Network(clock, random.Random(f"{seed}/network"), trace)
         shards = chance.choice((1, 2, 3))
-        self.calm = options.schedule == []
+        self.fault_free = options.schedule == []
         self.sites: dict[str, Cluster] = {}
         for name, profile in (
             (A, Profile(2, 1)),
@@ -216,14 +219,14 @@ class SitesRun:
         self.network = network
         SimLinks.sites = self.sites
         everywhere("cfs.fs.node.meta_node", SiteLinks=SimLinks)
-        self._compare_moments()
+        self._check_recovery_points()
         self.over = False
         self.writers = [Writer(self, A, n) for n in range(WRITERS)]
         self.last_look: dict[str, int] = {}
         self.cut = 0
 
-    def _compare_moments(self) -> None:
-        """See that what a site shows is what the other one had when it drew the line."""
+    def _check_recovery_points(self) -> None:
+        """Check that each applied recovery point equals the primary's state when marked."""
         marked: dict[tuple[int, int], dict[bytes, bytes]] = {}
         mark, finish = GroupState.mark, Follower.finish
 
@@ -232,20 +235,20 @@ class SitesRun:
             marked[state.group, number] = _shared(state)
 
         async def compare(follower: Follower) -> Any:
-            shown = follower._known().showing
-            known = await finish(follower)
-            if shown:
+            point = follower._known().showing
+            site_state = await finish(follower)
+            if point:
                 title = follower._replica.cluster().name
                 cluster = next(c for c in self.sites.values() if c.title == title)
                 for shard, group in checks.leaders(cluster).items():
-                    if _shared(group.state) != marked[group.group, shown]:
-                        self.wrong(f"{title}: shard {shard} shows no moment {shown}")
-            return known
+                    if _shared(group.state) != marked[group.group, point]:
+                        self.violate(f"{title}: shard {shard} differs from recovery point {point}")
+            return site_state
 
         GroupState.mark = remember  # type: ignore[method-assign]
         Follower.finish = compare  # type: ignore[method-assign]
 
-    def wrong(self, text: str) -> None:
+    def violate(self, text: str) -> None:
         self.trace.line(f"VIOLATION {text}")
         self.report.violations.append(text)
 
@@ -253,7 +256,7 @@ class SitesRun:
         a, b = self.sites.values()
         async with trio.open_nursery() as nursery:
             await a.make(nursery)
-            await self._raise(a)
+            await self._raise_level(a)
             await self._prepare(a)
             await b.make(nursery)
             await b.operate(commands.Set(name="site_period_s", value=PERIOD_S))
@@ -262,12 +265,14 @@ class SitesRun:
                 for writer in self.writers:
                     working.start_soon(self._write, writer)
                 async with trio.open_nursery() as failing:
-                    failing.start_soon(self._look, B)
-                    if not self.calm:
+                    failing.start_soon(self._poll_secondary, B)
+                    if not self.fault_free:
                         failing.start_soon(self._fail)
-                    await self._until_followed(b)
+                    await self._wait_for_initial_sync(b)
                     await trio.sleep(5 * self.chance.random())
-                    act = self.chance.choice((self._in_order, self._in_order, self._alone))
+                    act = self.chance.choice(
+                        (self._planned_failovers, self._planned_failovers, self._forced_failover)
+                    )
                     self.trace.counts[f"sites: {act.__name__}"] += 1
                     await act(failing)
                     failing.cancel_scope.cancel()
@@ -279,8 +284,8 @@ class SitesRun:
             self.trace.end()
             nursery.cancel_scope.cancel()
 
-    async def _raise(self, cluster: Cluster) -> None:
-        with trio.fail_after(PATIENCE_S):
+    async def _raise_level(self, cluster: Cluster) -> None:
+        with trio.fail_after(TIMEOUT_S):
             while True:
                 with contextlib.suppress(CfsError):
                     if (await cluster.operator.command("upgrade_finish"))["level"] > 1:
@@ -289,7 +294,7 @@ class SitesRun:
 
     async def _prepare(self, cluster: Cluster) -> None:
         async def work(files: Any, _life: Any) -> None:
-            for number in range(WAYS):
+            for number in range(DIRECTORY_COUNT):
                 await files.make_directories(f"/way.from{number}")
                 await files.make_directories(f"/way.to{number}")
             await files.close()
@@ -297,7 +302,7 @@ class SitesRun:
         await cluster.client(cluster.new_client(f"{cluster.name}first"), work)
 
     async def _write(self, writer: Writer) -> None:
-        """Have a writer work, in one client after another."""
+        """Run a writer, restarting its client whenever it exits."""
         cluster = self.sites[writer.site]
         machine = cluster.new_client(f"{writer.site}{writer.name}")
 
@@ -311,36 +316,36 @@ class SitesRun:
             machine.failures.clear()
             await trio.sleep(0.3)
 
-    # --- looking
+    # --- reading the secondary
 
-    async def _until_followed(self, cluster: Cluster) -> None:
-        with trio.move_on_after(PATIENCE_S):
+    async def _wait_for_initial_sync(self, cluster: Cluster) -> None:
+        with trio.move_on_after(TIMEOUT_S):
             while True:
-                known = self._standing(cluster)
-                if known is not None and known.moment:
+                site_state = self._site_state(cluster)
+                if site_state is not None and site_state.moment:
                     return
                 await trio.sleep(0.3)
-        self.wrong(f"{cluster.title} has nothing whole after {PATIENCE_S} s")
+        self.violate(f"{cluster.title} has no recovery point after {TIMEOUT_S} s")
 
-    def _standing(self, cluster: Cluster) -> Any:
+    def _site_state(self, cluster: Cluster) -> Any:
         root = cluster.root()
         return None if root is None else read_site(root.state)
 
-    async def _look(self, site: str) -> None:
-        """Look at the following site again and again, as a client of it."""
+    async def _poll_secondary(self, site: str) -> None:
+        """Read and check the secondary site repeatedly from one of its clients."""
         cluster = self.sites[site]
         machine = cluster.new_client(f"{site}looker")
 
         async def work(files: Any, _life: Any) -> None:
             while True:
-                before = self._standing(cluster)
+                before = self._site_state(cluster)
                 if before is not None and before.role == SiteRole.FOLLOWS and before.moment:
                     root = cluster.root()
                     at, age_s = self.clock.now, (root.now_ms() - before.moment_ms) / 1000
-                    seen = await self._seen(files)
-                    if self._standing(cluster) == before and not before.showing:
-                        self.trace.counts["looks at a moment"] += 1
-                        self._judge(f"{cluster.title} at a look", seen, at - age_s)
+                    seen = await self._list_files(files)
+                    if self._site_state(cluster) == before and not before.showing:
+                        self.trace.counts["recovery points read"] += 1
+                        self._check_prefix(f"{cluster.title} as secondary", seen, at - age_s)
                 await trio.sleep(0.5 * self.chance.random())
 
         while True:
@@ -348,52 +353,54 @@ class SitesRun:
             machine.failures.clear()
             await trio.sleep(0.3)
 
-    async def _seen(self, files: Any, top: str = "") -> dict[str, set[int]]:
-        """Give the numbers of each writer's files that have arrived, and see that all are whole."""
+    async def _list_files(self, files: Any, top: str = "") -> dict[str, set[int]]:
+        """Return the file numbers present for each writer, verifying a sample's contents."""
         seen: dict[str, set[int]] = defaultdict(set)
-        whole: set[str] = set()
-        for way in range(WAYS):
+        names: set[str] = set()
+        for way in range(DIRECTORY_COUNT):
             for entry in await files.list_directory(f"{top}/way.to{way}"):
                 name = entry.name.decode()
                 writer, number = name.split(".")[:2]
-                if name in whole:
-                    self.wrong(f"{name} is there twice")
-                whole.add(name)
+                if name in names:
+                    self.violate(f"{name} exists twice")
+                names.add(name)
                 seen[writer].add(int(number))
                 if self.chance.random() < 0.2:
                     await self._read(files, f"{top}/way.to{way}/{name}", writer, int(number))
-        for way in range(WAYS):
+        for way in range(DIRECTORY_COUNT):
             for entry in await files.list_directory(f"{top}/way.from{way}"):
                 name = entry.name.decode().removesuffix(".whole")
-                if name in whole:
-                    self.wrong(f"{name} is at both ends of its way")
+                if name in names:
+                    self.violate(f"{name} exists at both the source and the target of its rename")
         return seen
 
     async def _read(self, files: Any, path: str, writer: str, number: int) -> None:
         try:
             data = await files.read_file(path)
         except FsError as error:
-            if error.errno != errno.ENOENT:  # the next moment is shown by now
+            if error.errno != errno.ENOENT:  # the next recovery point was applied meanwhile
                 raise
             return
         wanted = next(w for w in self.writers if w.name == writer).data(number)
         if data != wanted:
-            self.wrong(f"{path} has {len(data)} bytes that are not its {len(wanted)}")
+            self.violate(f"{path} has wrong contents: {len(data)} bytes, expected {len(wanted)}")
 
-    def _judge(self, where: str, seen: dict[str, set[int]], until: float) -> None:
-        """Compare with what was acknowledged before `until`."""
+    def _check_prefix(self, where: str, seen: dict[str, set[int]], until: float) -> None:
+        """Check that the files form a prefix with every step acknowledged before `until`."""
         for writer in self.writers:
             numbers = seen[writer.name]
             if numbers != set(range(1, len(numbers) + 1)):
-                self.wrong(f"{where}: a mixture: of {writer.name} there is {sorted(numbers)}")
-            owed = sum(at < until for at in writer.done)
-            if len(numbers) < owed and not writer.set_aside:
-                self.wrong(f"{where}: {writer.name} has {len(numbers)} files, {owed} are owed")
+                self.violate(f"{where}: the files of {writer.name} have gaps: {sorted(numbers)}")
+            expected = sum(at < until for at in writer.done)
+            if len(numbers) < expected and not writer.set_aside:
+                self.violate(
+                    f"{where}: {writer.name} has {len(numbers)} files, expected {expected}"
+                )
 
-    # --- what fails
+    # --- faults
 
     async def _fail(self) -> None:
-        """Break something, let it heal, again and again."""
+        """Inject one fault after another, waiting for recovery after each."""
         chance = random.Random(f"{self.seed}/faults")
         while True:
             await trio.sleep(3 * chance.random())
@@ -405,8 +412,10 @@ class SitesRun:
                 await self._without_link(4 * chance.random())
                 continue
             leading = [m for m in cluster.metas() if m.node and m.node.office.replica.leads]
-            some = [*cluster.metas(), *cluster.storages()] if kind in ("kill", "power") else leading
-            machine = chance.choice(some or cluster.metas())
+            candidates = (
+                [*cluster.metas(), *cluster.storages()] if kind in ("kill", "power") else leading
+            )
+            machine = chance.choice(candidates or cluster.metas())
             if kind == "hand" and machine.node is not None:
                 with trio.move_on_after(3):
                     await machine.node.office.hand_over()
@@ -415,40 +424,40 @@ class SitesRun:
             else:
                 machine.kill()
             with trio.move_on_after(60):
-                while cluster.lacks() is not None:  # noqa: ASYNC110 - the state of many
+                while cluster.lacks() is not None:  # noqa: ASYNC110 - polls many nodes
                     await trio.sleep(0.3)
 
     @asynccontextmanager
-    async def _apart(self) -> AsyncIterator[None]:
-        ways = [(one, other) for one in self._names(A) for other in self._names(B)]
-        for one, other in ways:
-            self.network.block(one, other)
-            self.network.block(other, one)
+    async def _partitioned(self) -> AsyncIterator[None]:
+        links = [(first, other) for first in self._names(A) for other in self._names(B)]
+        for first, other in links:
+            self.network.block(first, other)
+            self.network.block(other, first)
         try:
             yield
         finally:
-            for one, other in ways:
-                self.network.unblock(one, other)
-                self.network.unblock(other, one)
+            for first, other in links:
+                self.network.unblock(first, other)
+                self.network.unblock(other, first)
 
     def _names(self, site: str) -> list[str]:
         cluster = self.sites[site]
         return [m.name for m in (*cluster.metas(), *cluster.storages())]
 
     async def _without_link(self, seconds: float) -> None:
-        async with self._apart():
+        async with self._partitioned():
             await trio.sleep(seconds)
 
     def _heal(self) -> None:
         for cluster in self.sites.values():
             cluster.held_down.clear()
 
-    # --- changes of roles
+    # --- failover and failback
 
-    async def _takes_over(self, site: str, **arguments: Any) -> dict[str, Any] | None:
-        """Type `cfs failover` until it works."""
+    async def _fail_over(self, site: str, **arguments: Any) -> dict[str, Any] | None:
+        """Retry `cfs failover` until it succeeds."""
         cluster = self.sites[site]
-        with trio.move_on_after(PATIENCE_S):
+        with trio.move_on_after(TIMEOUT_S):
             while True:
                 try:
                     return await cluster.operator.command(
@@ -457,21 +466,21 @@ class SitesRun:
                 except CfsError as error:
                     self.trace.line(f"failover: {error}")
                 await trio.sleep(1.0)
-        self.wrong(f"{cluster.title} does not take over: {self._standing(cluster)}")
+        self.violate(f"failover to {cluster.title} timed out: {self._site_state(cluster)}")
         return None
 
-    async def _in_order(self, failing: trio.Nursery) -> None:
-        """Change over and back while things fail; sometimes the operator changes his mind."""
+    async def _planned_failovers(self, failing: trio.Nursery) -> None:
+        """Run planned failovers back and forth under faults, abandoning some halfway."""
         for site, other in ((B, A), (A, B), (B, A))[: self.chance.choice((1, 2, 3))]:
             if self.chance.random() < 0.3:
                 cluster = self.sites[site]
                 with trio.move_on_after(2 * self.chance.random()), contextlib.suppress(CfsError):
                     await cluster.operator.command("site_failover", site=cluster.title)
-                self.trace.counts["takeovers given up"] += 1
+                self.trace.counts["failovers abandoned"] += 1
                 if self.chance.random() < 0.5:
-                    site, other = other, site  # noqa: PLW2901 - he wants the first one to write
-            await self._takes_over(site)
-            await self._found(site, "after a takeover in order", self.clock.now)
+                    site, other = other, site  # noqa: PLW2901 - revert to the old primary
+            await self._fail_over(site)
+            await self._check_primary(site, "after a planned failover", self.clock.now)
             for writer in list(self.writers):
                 if writer.site != site and writer.stopped:
                     break
@@ -479,99 +488,107 @@ class SitesRun:
             failing.start_soon(self._write, self.writers[-1])
             await trio.sleep(4 * self.chance.random())
 
-    async def _merged(self, files: Any, seen: dict[str, set[int]], until: float) -> None:
-        """Hold the result of a failback against what each writer was told is durable."""
-        listed = [one for aside in await SetAside.all(files) for one in await aside.entries()]
-        paths = {one.path.decode(): one.beside for one in listed}
+    async def _check_failback(self, files: Any, seen: dict[str, set[int]], until: float) -> None:
+        """Check the result of a failback against each writer's acknowledged writes."""
+        listed = [change for aside in await SetAside.all(files) for change in await aside.entries()]
+        paths = {change.path.decode(): change.beside for change in listed}
         self.trace.counts["changes set aside"] += len(listed)
         names = [entry.name.decode() for entry in await files.list_directory("/.snapshots")]
         old = [name for name in names if name.endswith(self.sites[A].title)]
         if len(names) != (3 if old else 0):
-            self.wrong(f"the snapshots after failback are {names}")
-        kept = await self._seen(files, f"/.snapshots/{old[0]}") if old else seen
+            self.violate(f"the snapshots after failback are {names}")
+        in_snapshot = await self._list_files(files, f"/.snapshots/{old[0]}") if old else seen
         for writer in self.writers:
             for number in range(1, sum(at < until for at in writer.done) + 1):
-                if not await _there(files, f"/own-{writer.name}/{number}"):
-                    self.wrong(f"/own-{writer.name}/{number} cannot mix, and is not merged")
-                path = f"/way.to{(number + 1) % WAYS}/{writer.name}.{number}"
-                if writer.site == A and number not in kept[writer.name]:
-                    self.wrong(f"{path} is not in the old primary's snapshot")
+                if not await _exists(files, f"/own-{writer.name}/{number}"):
+                    self.violate(f"/own-{writer.name}/{number} has no conflict but was not merged")
+                path = f"/way.to{(number + 1) % DIRECTORY_COUNT}/{writer.name}.{number}"
+                if writer.site == A and number not in in_snapshot[writer.name]:
+                    self.violate(f"{path} is not in the old primary's snapshot")
                 if writer.site == A and number not in seen[writer.name]:
                     if path not in paths:
-                        self.wrong(f"{path} is neither merged nor listed")
+                        self.violate(f"{path} is neither merged nor listed")
                     elif await files.read_file(paths[path]) != writer.data(number):
-                        self.wrong(f"{path} is set aside with other bytes")
+                        self.violate(f"{path} is set aside with other bytes")
             if writer.site == B and writer.shared:
                 live = await files.read_file(f"/{SHARED.decode()}")
                 if not live.startswith(writer.name.encode()):
-                    self.wrong(f"{live!r} has replaced the promoted site's version")
-        await self._both(files, listed)
+                    self.violate(f"{live!r} has replaced the promoted site's version")
+        await self._check_shared_file(files, listed)
 
-    async def _both(self, files: Any, listed: list[Entry]) -> None:
-        """See that both sites' last versions of the shared file are there."""
+    async def _check_shared_file(self, files: Any, listed: list[Entry]) -> None:
+        """Check that both sites' last versions of the shared file exist."""
         names = [e.name.decode() for e in await files.list_directory("/")]
-        some = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]
-        some += [one.beside for one in listed if one.path == b"/" + SHARED or b".new" in one.path]
-        found = [await files.read_file(path) for path in some]
-        found += set().union(*(writer.replaced for writer in self.writers))
+        paths = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]
+        paths += [
+            entry.beside for entry in listed if entry.path == b"/" + SHARED or b".new" in entry.path
+        ]
+        contents = [await files.read_file(path) for path in paths]
+        contents += set().union(*(writer.replaced for writer in self.writers))
         for writer in self.writers:
             versions = [f"{writer.name} {writer.shared + more}".encode() for more in (0, 1)]
-            if writer.shared and not set(versions) & set(found):
-                self.wrong(f"{versions[0]!r} is lost: there is {found}")
+            if writer.shared and not set(versions) & set(contents):
+                self.violate(f"{versions[0]!r} is lost: there is {contents}")
 
-    async def _found(self, site: str, when: str, until: float, *, merged: bool = False) -> None:
-        """Have a new client look at a site that writes."""
+    async def _check_primary(
+        self, site: str, when: str, until: float, *, merged: bool = False
+    ) -> None:
+        """Check the primary site's contents from a new client."""
         cluster = self.sites[site]
         machine = cluster.new_client(f"{site}finder{self.clock.now:.0f}")
-        looked = []
+        finished = []
 
         async def work(files: Any, _life: Any) -> None:
-            seen = await self._seen(files)
+            seen = await self._list_files(files)
             if merged:
-                await self._merged(files, seen, until)
-            looked.append(1)
-            self._judge(f"{cluster.title} {when}", seen, until)
+                await self._check_failback(files, seen, until)
+            finished.append(1)
+            self._check_prefix(f"{cluster.title} {when}", seen, until)
 
-        with trio.move_on_after(PATIENCE_S):
-            while not looked:
+        with trio.move_on_after(TIMEOUT_S):
+            while not finished:
                 await cluster.client(machine, work)
                 machine.failures.clear()
                 await trio.sleep(0.2)
             return
-        self.wrong(f"{cluster.title} {when}: nobody can look")
+        self.violate(f"{cluster.title} {when}: no client can read the site")
 
-    async def _alone(self, failing: trio.Nursery) -> None:
-        """Take over without the other site, whose writers go on; then have it back."""
-        async with self._apart():
+    async def _forced_failover(self, failing: trio.Nursery) -> None:
+        """Force a failover while the partitioned primary keeps writing, then fail back."""
+        async with self._partitioned():
             await trio.sleep(3 * self.chance.random())
             began = self.clock.now
-            found = await self._takes_over(B, accept_loss=True)
-            if found is None:
+            result = await self._fail_over(B, accept_loss=True)
+            if result is None:
                 return
-            if found["lost_ms"]:
-                await self._found(B, "without the other", began - found["lost_ms"] / 1000)
+            if result["lost_ms"]:
+                await self._check_primary(
+                    B, "after a forced failover", began - result["lost_ms"] / 1000
+                )
             self.writers.append(Writer(self, B, len(self.writers)))
             failing.start_soon(self._write, self.writers[-1])
             await trio.sleep(5 * self.chance.random())
-        with trio.move_on_after(PATIENCE_S):
+        with trio.move_on_after(TIMEOUT_S):
             while True:
-                known = self._standing(self.sites[A])
-                if known is not None and known.role != SiteRole.WRITES:
+                site_state = self._site_state(self.sites[A])
+                if site_state is not None and site_state.role != SiteRole.WRITES:
                     break
                 await trio.sleep(0.2)
         state = "not begun"
         for writer in self.writers:
             writer.set_aside = writer.site == A
-        with trio.move_on_after(2 * PATIENCE_S):
-            while (known := self._standing(self.sites[A])) is None or known.role != SiteRole.WRITES:
-                state = await self._fails_back()
+        with trio.move_on_after(2 * TIMEOUT_S):
+            while (
+                site_state := self._site_state(self.sites[A])
+            ) is None or site_state.role != SiteRole.WRITES:
+                state = await self._fail_back()
                 await trio.sleep(1.0)
-            await self._found(A, "after failback", self.clock.now, merged=True)
+            await self._check_primary(A, "after failback", self.clock.now, merged=True)
             return
-        self.wrong(f"no failback: {state}; {known}")
+        self.violate(f"no failback: {state}; {site_state}")
 
-    async def _fails_back(self) -> str:
-        """Type `cfs failback` at either site, and wait; give the job's state."""
+    async def _fail_back(self) -> str:
+        """Run `cfs failback` at a random site and return the job's final state."""
         operator = self.chance.choice(list(self.sites.values())).operator
         try:
             if self.chance.random() < 0.3:
@@ -583,7 +600,7 @@ class SitesRun:
         self.trace.counts[f"failback {state}"] += 1
         return state
 
-    # --- at last
+    # --- final checks
 
     async def _end(self) -> None:
         for cluster in self.sites.values():
@@ -595,26 +612,26 @@ class SitesRun:
             await trio.sleep(1.0)
             why = self._differ()
         if why is not None:
-            self.wrong(f"the sites stay different: {why}")
+            self.violate(f"the sites stay different: {why}")
         for cluster in self.sites.values():
-            found = checks.tree(cluster) + checks.replicas(cluster)
-            found += stored.lacking(cluster, checks.leaders(cluster))
-            self.report.violations += [f"{cluster.title}: {each}" for each in found]
+            violations = checks.tree(cluster) + checks.replicas(cluster)
+            violations += stored.lacking(cluster, checks.leaders(cluster))
+            self.report.violations += [f"{cluster.title}: {violation}" for violation in violations]
             self.report.violations += cluster.watch.violations
         self.report.violations += self.trace.alarms
 
     def _differ(self) -> str | None:
-        """Say where the shards of both sites differ in what both should have."""
-        roles = [getattr(self._standing(c), "role", None) for c in self.sites.values()]
+        """Describe a difference in the sites' replicated records; None if they agree."""
+        roles = [getattr(self._site_state(c), "role", None) for c in self.sites.values()]
         if sorted(map(str, roles)) != [SiteRole.FOLLOWS, SiteRole.WRITES]:
             return f"the roles are {roles}"
-        one, other = (
+        first, other = (
             {shard: group.state for shard, group in checks.leaders(cluster).items()}
             for cluster in self.sites.values()
         )
-        if one.keys() != other.keys() or len(one) < self.sites[A].shape.shards:
+        if first.keys() != other.keys() or len(first) < self.sites[A].shape.shards:
             return "a shard has no leader"
-        for shard, state in one.items():
+        for shard, state in first.items():
             ours, theirs = _shared(state), _shared(other[shard])
             if ours != theirs:
                 keys = [k for k in ours.keys() | theirs.keys() if ours.get(k) != theirs.get(k)]
@@ -627,7 +644,7 @@ class SitesRun:
 
 
 def _shared(state: Any) -> dict[bytes, bytes]:
-    """Give the records that both sites have as they are: pages say where chunks lie at one."""
+    """Return the records replicated verbatim; extent pages hold site-specific locations."""
     return {
         key: value
         for key, value in state.scan(b"\0", b"\xff")

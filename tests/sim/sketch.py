@@ -1,9 +1,9 @@
-"""An order of one file's operations, found without copying the file at every step.
+"""Linearizes one file's operations without copying the file at every step.
 
-The search sees the file as a *sketch*: its size and its bytes at some places. What an operation
-does to a sketch follows from the sketch, so where no order explains the sketches, none explains the
-files. An order that does is tried on the whole file; where a read differs, that place joins the
-sketch.
+The search sees the file as a *sketch*: its size and its bytes at sampled offsets. An operation's
+effect on a sketch depends only on the sketch, so if no order fits the sketches, none fits the
+files. An order that fits is replayed on the full file, and offsets at which a read differs are
+added to the sketch.
 """
 
 from __future__ import annotations
@@ -16,83 +16,85 @@ from tests.sim.linear import Undecided, explain
 from tests.sim.models import file_step
 
 ROUNDS_MAX = 200
-PLACES_MORE = 8
-"""Places that join after a try: of data that repeats, a single one tells little."""
+OFFSETS_PER_ROUND = 8
+"""Offsets added to the sketch per round; a single one reveals little in repetitive data."""
 
 Sketch = tuple[int, bytes]
 
 
 class _Model:
-    """Steps of a sketch."""
+    """The sequential model of a file reduced to its size and sampled bytes."""
 
-    def __init__(self, places: Sequence[int]) -> None:
-        self._places = places
+    def __init__(self, offsets: Sequence[int]) -> None:
+        self._offsets = offsets
         self._patches: dict[tuple[int, int], tuple[int, int, bytes]] = {}
         self._reads: dict[int, Sketch | None] = {}
 
-    def _of(self, data: bytes, offset: int, key: int) -> tuple[int, int, bytes]:
-        """Give where `data` at `offset` begins and ends in the sketch, and what stands there."""
-        found = self._patches.get((key, offset))
-        if found is None:
-            low = bisect.bisect_left(self._places, offset)
-            high = bisect.bisect_left(self._places, offset + len(data))
-            seen = bytes(data[place - offset] for place in self._places[low:high])
-            found = self._patches[key, offset] = (low, high, seen)
-        return found
+    def _sample(self, data: bytes, offset: int, key: int) -> tuple[int, int, bytes]:
+        """Return the sketch range covered by `data` at `offset`, and the sampled bytes."""
+        patch = self._patches.get((key, offset))
+        if patch is None:
+            low = bisect.bisect_left(self._offsets, offset)
+            high = bisect.bisect_left(self._offsets, offset + len(data))
+            sample = bytes(data[position - offset] for position in self._offsets[low:high])
+            patch = self._patches[key, offset] = (low, high, sample)
+        return patch
 
-    def _whole(self, data: bytes, key: int) -> Sketch:
-        seen = self._of(data, 0, key)[2]
-        return len(data), seen + bytes(len(self._places) - len(seen))
+    def _sketch(self, data: bytes, key: int) -> Sketch:
+        sample = self._sample(data, 0, key)[2]
+        return len(data), sample + bytes(len(self._offsets) - len(sample))
 
-    def _told(self, op: Op) -> Sketch | None:
-        answer, told = op.result or ("unknown", None)
-        return self._whole(told, op.index) if answer == "ok" else None
+    def _read_sketch(self, op: Op) -> Sketch | None:
+        status, data = op.result or ("unknown", None)
+        return self._sketch(data, op.index) if status == "ok" else None
 
     def step(self, state: Sketch, op: Op) -> Sketch | None:
-        size, seen = state
+        size, sample = state
         match op.kind:
             case "read":
                 if op.index not in self._reads:
-                    self._reads[op.index] = self._told(op)
+                    self._reads[op.index] = self._read_sketch(op)
                 return state if self._reads[op.index] == state else None
             case "replace":
-                return self._whole(op.args[0], op.index)
+                return self._sketch(op.args[0], op.index)
             case "truncate":
-                kept = bisect.bisect_left(self._places, op.args[0])
-                return op.args[0], seen[:kept] + bytes(len(seen) - kept)
+                kept = bisect.bisect_left(self._offsets, op.args[0])
+                return op.args[0], sample[:kept] + bytes(len(sample) - kept)
             case "write" | "append":
                 offset, data = op.args if op.kind == "write" else (size, op.args[0])
-                low, high, new = self._of(data, offset, op.index)
-                return max(size, offset + len(data)), seen[:low] + new + seen[high:]
+                low, high, new = self._sample(data, offset, op.index)
+                return max(size, offset + len(data)), sample[:low] + new + sample[high:]
         raise AssertionError(op.kind)
 
 
 def explain_file(ops: Sequence[Op]) -> list[Op] | None:
-    """Give an order that explains what was read; None when there is none. Raises Undecided."""
-    places = {0}
+    """Return a linearization of a file's operations, or None. Raises Undecided."""
+    offsets = {0}
     for op in ops:
         if op.kind == "write":
-            places |= {op.args[0], op.args[0] + len(op.args[1])}
+            offsets |= {op.args[0], op.args[0] + len(op.args[1])}
     for _ in range(ROUNDS_MAX):
-        model = _Model(sorted(places))
-        order = explain(ops, (0, bytes(len(places))), model.step)
+        model = _Model(sorted(offsets))
+        order = explain(ops, (0, bytes(len(offsets))), model.step)
         if order is None:
             return None
         differing = _differing(order)
         if not differing:
             return order
-        places |= differing
+        offsets |= differing
     raise Undecided(f"{len(ops)} operations")
 
 
 def _differing(order: Sequence[Op]) -> set[int]:
-    """Give some places where the first read that does not fit the whole file differs from it."""
+    """Return some offsets at which the first mismatching read differs from the full file."""
     state = b""
     for op in order:
         after = file_step(state, op)
         if after is None:
             assert op.result is not None
-            places = [n for n, (a, b) in enumerate(zip(state, op.result[1], strict=True)) if a != b]
-            return set(places[:: max(1, len(places) // PLACES_MORE)])
+            offsets = [
+                n for n, (a, b) in enumerate(zip(state, op.result[1], strict=True)) if a != b
+            ]
+            return set(offsets[:: max(1, len(offsets) // OFFSETS_PER_ROUND)])
         state = after
     return set()

@@ -1,7 +1,7 @@
-"""At rest, what is stored takes one and a half times what is needed at most.
+"""Checks that an idle cluster stores at most 1.5 times the space that its live data needs.
 
-Needed is what extents show of chunks, in the form of their segment; with snapshots, chunks as a
-whole.
+Live data is the part of each chunk that extents reference, times its segment's redundancy. With
+snapshots, entire chunks count.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from cfs.core.segment.container import ROW_BYTES
 
 FACTOR = 1.5
 SPARE_BYTES = 512 << 10
-"""On disks: a few small segments, alone not worth compacting."""
+"""Disk space allowed for a few small segments that are not worth compacting."""
 
 
 def excess(cluster: Any, leaders: dict[int, Any]) -> str | None:
-    """Say what is stored beyond the bound; None when it is kept."""
+    """Describe the space used beyond the limit; None if usage is within it."""
     stored: dict[bytes, int] = defaultdict(int)
-    forms: dict[bytes, float] = {}
+    overheads: dict[bytes, float] = {}
     for machine in cluster.storages():
         if machine.node is None:
             return f"{machine.name} is down"
@@ -29,19 +29,19 @@ def excess(cluster: Any, leaders: dict[int, Any]) -> str | None:
             try:
                 for segment, _, entry in committer.disk.index.after(b"", 0):
                     stored[segment] += entry.payload_length
-                    forms[segment] = (entry.data + entry.parity) / entry.data
+                    overheads[segment] = (entry.data + entry.parity) / entry.data
             except CfsError as error:
                 return f"{machine.name}: {error}"
     chunks: dict[bytes, dict[int, float]] = defaultdict(dict)
     for group in leaders.values():
-        whole = bool(read.totals(group.state).snapshots)
+        has_snapshots = bool(read.totals(group.state).snapshots)
         for segment in {bytes(key[1:17]) for key, _ in group.state.scan(b"r", b"s")}:
-            shown: dict[int, dict[int, int]] = defaultdict(dict)
+            referenced: dict[int, dict[int, int]] = defaultdict(dict)
             for _, extent in read.referrers(group.state, segment):
-                shown[extent.at][extent.skip] = extent.raw if whole else extent.length
-                part = min(1.0, sum(shown[extent.at].values()) / extent.raw)
+                referenced[extent.at][extent.skip] = extent.raw if has_snapshots else extent.length
+                part = min(1.0, sum(referenced[extent.at].values()) / extent.raw)
                 chunks[segment][extent.at] = extent.stored * part + ROW_BYTES
-    needed = sum(sum(c.values()) * forms.get(s, 1.0) for s, c in chunks.items())
+    needed = sum(sum(c.values()) * overheads.get(s, 1.0) for s, c in chunks.items())
     total = sum(stored.values())
     if total <= FACTOR * needed + SPARE_BYTES:
         return None

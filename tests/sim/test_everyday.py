@@ -1,4 +1,4 @@
-"""See `tests.sim.everyday`: it changes what is global, so it has a process of its own."""
+"""Runs `tests.sim.everyday` in a subprocess, because it changes global state."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What the history excuses when a client loses its session, and what it does not."""
+"""Tests which operations the history excuses when a client loses its session."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest import mock
 from tests.sim.history import History, Op
 
 
-class Story:
+class Scenario:
     """A history in which a second passes at each step."""
 
     def __init__(self) -> None:
@@ -25,20 +25,20 @@ class Story:
         return op
 
 
-def test_only_its_own_reads_may_have_seen_a_change_that_was_under_way() -> None:
-    story = Story()
-    earlier = story.read("one")
-    change = story.begin("one", "replace")
-    story.read("one")
-    others = story.read("two")
-    story.history.lost("one")
-    assert story.history.by_object() == {"file": [earlier, change, others]}
+def test_only_the_same_client_may_have_read_a_lost_in_flight_change() -> None:
+    scenario = Scenario()
+    earlier = scenario.read("one")
+    change = scenario.begin("one", "replace")
+    scenario.read("one")
+    others = scenario.read("two")
+    scenario.history.lost("one")
+    assert scenario.history.by_object() == {"file": [earlier, change, others]}
     assert change.optional
 
 
 def test_a_change_that_failed_long_ago_excuses_nothing() -> None:
-    story = Story()
-    story.history.end(story.begin("one", "replace"), None)
-    read = story.read("one")
-    story.history.lost("one")
+    scenario = Scenario()
+    scenario.history.end(scenario.begin("one", "replace"), None)
+    read = scenario.read("one")
+    scenario.history.lost("one")
     assert not read.dropped

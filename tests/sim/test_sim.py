@@ -1,9 +1,8 @@
-"""The simulator in CI: kept seeds and fresh ones, the same trace, and that it bites.
+"""Runs the simulator in CI: regression seeds, new seeds, determinism and seeded bugs.
 
-What a failing seed means for CI is decided in `tests/README.md`: one is told as
-a warning and in `build/sim-failed.txt`, more of them stop. Fresh seeds begin where the commit says,
-so that a failure is named by its seed and every commit looks elsewhere. `CFS_SIM_MINUTES` gives
-them more time.
+`tests/README.md` has the policy for failing seeds: a few are reported as a warning and in
+`build/sim-failed.txt`, and more fail the test. New seeds are derived from the commit hash, so a
+failure is reproducible and every commit tries different ones. `CFS_SIM_MINUTES` extends their time.
 """
 
 import ast
@@ -15,19 +14,19 @@ import warnings
 from pathlib import Path
 
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
-BITES = (
+SAMPLE_BUGS = (
     "readers_not_recalled",
     "link_not_counted",
     "apply_not_deterministic",
     "pinned_while_reclaimed",
 )
 FAILED_MAX = 5
-"""Seeds that may fail by chance: what a change breaks fails in many."""
-TOLD = Path(__file__).parents[2] / "build" / "sim-failed.txt"
+"""Number of failing seeds tolerated; a real regression fails many more."""
+FAILURE_LOG = Path(__file__).parents[2] / "build" / "sim-failed.txt"
 
 
 def sim(*arguments):
-    """Run the simulator; give its exit code and what it said."""
+    """Run the simulator and return its exit code and output."""
     command = [sys.executable, "-m", "tests.sim", *arguments]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
     done = subprocess.run(
@@ -37,20 +36,20 @@ def sim(*arguments):
 
 
 def first_seed():
-    """Give a seed that depends on the commit alone."""
-    shown = subprocess.run(
+    """Return a seed derived from the commit hash."""
+    result = subprocess.run(
         ["git", "rev-parse", "HEAD"],
         capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
-    return int(shown.stdout[:8] or "1", 16)
+    return int(result.stdout[:8] or "1", 16)
 
 
-def failed_seeds(said):
-    """Read which seeds failed from what the simulator said; None: it did not come to its end."""
-    found = re.search(r"^failed: (none|\[.*\]); traces that differ: 0$", said, re.MULTILINE)
-    if found is None:
+def failed_seeds(output):
+    """Parse the failed seeds from the simulator's output; None if it did not finish."""
+    match = re.search(r"^failed: (none|\[.*\]); traces that differ: 0$", output, re.MULTILINE)
+    if match is None:
         return None
-    return [] if found[1] == "none" else ast.literal_eval(found[1])
+    return [] if match[1] == "none" else ast.literal_eval(match[1])
 
 
 def test_seeds():
@@ -59,38 +58,38 @@ def test_seeds():
         ("--kept", "--jobs", "2"),
         ("--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES), "--jobs", "2"),
     )
-    failed, told = [], ""
+    failed, report = [], ""
     for batch in batches:
-        _, said = sim(*batch)
-        print(said)
-        seeds = failed_seeds(said)
-        assert seeds is not None, said
+        _, output = sim(*batch)
+        print(output)
+        seeds = failed_seeds(output)
+        assert seeds is not None, output
         failed += seeds
-        told += said if seeds else ""
+        report += output if seeds else ""
     if failed:
-        TOLD.parent.mkdir(exist_ok=True)
-        TOLD.write_text(told)
-        text = f"SIMULATOR: seeds {failed} FAILED: python -m tests.sim --seed N; see {TOLD}"
+        FAILURE_LOG.parent.mkdir(exist_ok=True)
+        FAILURE_LOG.write_text(report)
+        text = f"SIMULATOR: seeds {failed} FAILED: python -m tests.sim --seed N; see {FAILURE_LOG}"
         warnings.warn(text, stacklevel=1)
-    assert len(failed) <= FAILED_MAX, told
+    assert len(failed) <= FAILED_MAX, report
 
 
 def test_same_seed_same_trace():
-    code, said = sim("--seed", "3", "--repeat", "4", "--jobs", "2")
-    assert "4 runs" in said
-    assert "traces that differ: 0" in said, (code, said)
+    code, output = sim("--seed", "3", "--repeat", "4", "--jobs", "2")
+    assert "4 runs" in output
+    assert "traces that differ: 0" in output, (code, output)
 
 
 def test_two_sites():
     first = first_seed() % 1_000_000
-    code, said = sim("--sites", "--seeds", f"{first}..{first + 3}", "--jobs", "2")
-    seeds = failed_seeds(said)
-    assert seeds is not None, (code, said)
+    code, output = sim("--sites", "--seeds", f"{first}..{first + 3}", "--jobs", "2")
+    seeds = failed_seeds(output)
+    assert seeds is not None, (code, output)
     if seeds:
-        warnings.warn(f"SIMULATOR: with --sites seeds {seeds} FAILED: {said}", stacklevel=1)
-    assert len(seeds) < 2, said
+        warnings.warn(f"SIMULATOR: with --sites seeds {seeds} FAILED: {output}", stacklevel=1)
+    assert len(seeds) < 2, output
 
 
 def test_seeded_bugs_are_found():
-    code, said = sim("--bugs", *BITES, "--seeds", "1..10", "--jobs", "2")
-    assert code == 0, said
+    code, output = sim("--bugs", *SAMPLE_BUGS, "--seeds", "1..10", "--jobs", "2")
+    assert code == 0, output

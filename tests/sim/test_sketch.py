@@ -19,7 +19,7 @@ CHANGES = st.one_of(
 
 @st.composite
 def histories(draw):
-    """Changes in some order, with reads between and times that overlap; some reads are wrong."""
+    """Generate overlapping changes and reads of one file; some reads are wrong."""
     ops, state = [], b""
     for now in range(draw(st.integers(1, 8))):
         kind, args = draw(CHANGES)
@@ -30,14 +30,14 @@ def histories(draw):
         if not op.optional or draw(st.booleans()):
             state = file_step(state, op)
         if draw(st.booleans()):
-            told = state if draw(st.integers(0, 5)) else draw(st.binary(max_size=8))
-            ops.append(Op(len(ops), "c", "f", "read", (), now - early, now + late, ("ok", told)))
+            data = state if draw(st.integers(0, 5)) else draw(st.binary(max_size=8))
+            ops.append(Op(len(ops), "c", "f", "read", (), now - early, now + late, ("ok", data)))
     return ops
 
 
 @settings(max_examples=400, deadline=None)
 @given(histories())
-def test_same_answer(ops):
+def test_sketch_search_agrees_with_full_search(ops):
     order = explain_file(ops)
     assert (order is None) == (explain(ops, b"", file_step) is None)
     state = b""

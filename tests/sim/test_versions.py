@@ -1,4 +1,4 @@
-"""Two versions in one process: each knows its own fields, and what both know is the same bytes."""
+"""Two versions in one process have separate fields, and encode shared fields identically."""
 
 import pytest
 
@@ -12,18 +12,18 @@ def inode(version, **fields):
 
 
 def stored(version, **fields):
-    """Encode an inode, the answer that shows it, and two records of the root group."""
+    """Encode an inode, a response with its attributes, and two root group records."""
     records, root = (version.module(f"cfs.core.{n}.records") for n in ("meta", "root"))
-    made = inode(version, **fields)
-    answer = version.module("cfs.core.api.meta").OpResult(attrs=(made.attr(7),))
+    record = inode(version, **fields)
+    response = version.module("cfs.core.api.meta").OpResult(attrs=(record.attr(7),))
     codec = version.module("cfs.core.meta.sessions").ANSWER
     return [
-        records.INODE.encode(made, 1), codec.encode(answer, 1),
+        records.INODE.encode(record, 1), codec.encode(response, 1),
         root.encode(root.Counters()), root.encode(root.SettingsRecord()),
     ]  # fmt: skip
 
 
-def test_what_says_nothing_new_is_the_same_bytes():
+def test_records_without_new_fields_encode_identically():
     assert stored(THIS) == stored(NEXT)
 
 
@@ -36,7 +36,7 @@ def test_a_new_field_is_stored_and_only_the_next_version_reads_it():
 
 
 @pytest.mark.parametrize("version", ALL, ids=lambda version: version.name)
-def test_each_version_knows_with_which_level_its_fields_came(version):
+def test_each_version_knows_the_feature_level_of_its_fields(version):
     levels = version.module("cfs.core.levels")
     counters = version.module("cfs.core.root.records").Counters
     assert levels.later_fields(counters)["level"] == 2

@@ -1,4 +1,4 @@
-"""The trace of a run: one line an event, hashed as it grows; the same seed gives the same bytes."""
+"""The trace of a run: one line per event, hashed to check that a seed is deterministic."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any
 from tests.sim.engine import CURRENT
 
 ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_broken"})
-"""What the product logs only when it was wrong."""
+"""Log events that always indicate a product bug."""
 
 
 class Trace:
-    """Lines, and what was counted. `keep`: hold the lines; `show`: print them."""
+    """The events and counters of one run; `show` also prints the events."""
 
     def __init__(self, clock: Any, *, show: bool = False) -> None:
         self.clock = clock
@@ -32,7 +32,7 @@ class Trace:
         self._final = ""
 
     def line(self, text: str) -> None:
-        """Add an event."""
+        """Append an event to the trace."""
         text = f"{self.clock.now:.6f} {text}"
         self._pending.append(text)
         if len(self._pending) >= 256:
@@ -41,7 +41,7 @@ class Trace:
             print(text, flush=True)
 
     def bytes(self, source: str, target: str, piece: bytes) -> None:
-        """Add bytes that were sent."""
+        """Record the length and checksum of data sent over the network."""
         line = f"{self.clock.now:.6f} {source}>{target} {len(piece)} {zlib.crc32(piece):08x}"
         self._pending.append(line)
         if self.show:
@@ -50,23 +50,23 @@ class Trace:
             self._fold()
 
     def log(self, _logger: Any, method: str, event: dict[str, Any]) -> str:
-        """Take a line of the product's log (a structlog processor)."""
+        """Record a line of the product's log (a structlog processor)."""
         process = CURRENT.get()
         name = event.pop("event", "")
         fields = " ".join(f"{key}={value}" for key, value in event.items())
         self.line(f"{process.name if process else '-'} {method} {name} {fields}")
         self.listener(name, fields)
-        if name in ALARMS and (process is None or process.up):  # what is off fails as it may
+        if name in ALARMS and (process is None or process.up):  # a dead process may fail
             self.alarms.append(f"{name} {fields}")
         return ""
 
     def digest(self) -> str:
-        """Give the hash of everything so far, or up to `end`."""
+        """Return the hash of the trace so far, or up to the call of `end`."""
         self._fold()
         return self._final or self._hash.hexdigest()
 
     def end(self) -> None:
-        """Let what follows not count: trio cancels tasks in the order of their addresses."""
+        """Fix the hash before shutdown, because trio cancels tasks in memory address order."""
         self._final = self.digest()
 
     def _fold(self) -> None:

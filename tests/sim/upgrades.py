@@ -1,8 +1,8 @@
-"""How an operator upgrades a cluster that works, as `docs/upgrade.md` says: kinds of `faults`.
+"""Rolling upgrades of a running cluster as in `docs/upgrade.md`, scheduled by `faults`.
 
-Node by node to the next version, then the mounts; he may think better of it and go back, or finish.
-Leaders may die while he does. Someone may start old software once more afterwards: it is refused
-and stops by name, and `Cluster` has it upgraded.
+The operator upgrades the nodes one at a time, then the mounts, and then either rolls back or
+finishes the upgrade. Leaders may crash meanwhile. Old software may be started again afterwards: it
+is refused and exits with a specific error, and `Cluster` upgrades it.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from tests.sim.versions import NEXT, THIS, Version
 
 LASTS_S = 12.0
 """How long clients work, at least, in a run with an upgrade."""
-BACK_S = 20.0
+RESTART_TIMEOUT_S = 20.0
 """How long an operator waits for a process that was upgraded, before the next one."""
 FINISH_S = 60.0
 RESTART_S = 0.1
-"""From the end of a process to the start of the new one."""
+"""Delay between stopping the old process and starting the new one."""
 
 
 class Upgrades:
-    """What one operator does to the software of one cluster."""
+    """Performs the software upgrades of one cluster."""
 
     def __init__(self, cluster: Any, operator: Operator, world: Any) -> None:
         self._cluster = cluster
@@ -36,7 +36,7 @@ class Upgrades:
         self._begun = False
 
     async def upgrade(self, chance: random.Random) -> None:
-        """Bring everything to the next version, and then to its level; or go back. Once a run."""
+        """Install the next version, then raise the feature level or roll back; once per run."""
         if self._begun:
             return
         self._begun = True
@@ -44,16 +44,16 @@ class Upgrades:
             await self._install(NEXT, chance)
             if chance.random() < 0.3:
                 await self._install(THIS, chance)
-                self._counts["clusters that went back"] += 1
+                self._counts["clusters rolled back"] += 1
             elif await self.finish(chance):
                 self._counts["clusters upgraded"] += 1
                 if chance.random() < 0.5:
-                    await self._old_returns(chance)
+                    await self._start_old_version(chance)
 
     async def finish(self, chance: random.Random) -> bool:
-        """Raise the level, however often it takes; false: something is in the way for long."""
+        """Raise the feature level, with retries; return False on timeout."""
         self._cluster.rises = self._cluster.rises or self._cluster.version is NEXT
-        shut_out = chance.random() < 0.3
+        evict = chance.random() < 0.3
         done = False
         async with trio.open_nursery() as nursery:
             if chance.random() < 0.5:
@@ -61,19 +61,19 @@ class Upgrades:
             with trio.move_on_after(FINISH_S):
                 while not done:
                     try:
-                        found = await self._operator.command("upgrade_finish", shut_out=shut_out)
-                        done = found["level"] == found["newest"]
+                        status = await self._operator.command("upgrade_finish", shut_out=evict)
+                        done = status["level"] == status["newest"]
                     except CfsError as error:
-                        self._operator.tell(f"not finished: {error}")
+                        self._operator.log(f"not finished: {error}")
                         await self._remount()
                         await trio.sleep(0.3)
             nursery.cancel_scope.cancel()
         self._counts["levels raised" if done else "levels not raised"] += 1
-        await self._remount()  # who was shut out
+        await self._remount()  # restart evicted clients
         return done
 
     async def _install(self, version: Version, chance: random.Random) -> None:
-        """Replace the processes of nodes one after another, then (or when told) those of mounts."""
+        """Restart the nodes one at a time with `version`, and usually the mounts too."""
         cluster = self._cluster
         cluster.version = version
         nodes = [*cluster.metas(), *cluster.storages()]
@@ -89,19 +89,19 @@ class Upgrades:
         machine.version, restart_s = version, machine.restart_s
         machine.restart_s = RESTART_S
         machine.kill()
-        with trio.move_on_after(BACK_S):
+        with trio.move_on_after(RESTART_TIMEOUT_S):
             while machine.node is None or self._cluster.root() is None:  # noqa: ASYNC110
                 await trio.sleep(0.1)
         machine.restart_s = restart_s
 
     async def _remount(self) -> None:
-        """Have mounts that run other software end, and begin again with what is installed."""
+        """Restart the mounts that do not run the installed software version."""
         cluster, world = self._cluster, self._world
         others = [m for m in cluster.clients() if m.up and m.life.version is not cluster.version]
         for machine in others:
             machine.version = cluster.version
             world.leaving.add(machine.name)
-        with trio.move_on_after(BACK_S):
+        with trio.move_on_after(RESTART_TIMEOUT_S):
             while any(m.up and m.life.version is not cluster.version for m in others):  # noqa: ASYNC110
                 await trio.sleep(0.1)
         for machine in others:
@@ -118,14 +118,14 @@ class Upgrades:
             if leading:
                 chance.choice(leading).kill()
 
-    async def _old_returns(self, chance: random.Random) -> None:
-        """Start old software on a node: it must end by itself, and `Cluster` upgrades it."""
+    async def _start_old_version(self, chance: random.Random) -> None:
+        """Start old software on a node, which must exit so that `Cluster` upgrades it."""
         cluster = self._cluster
         machine = chance.choice([*cluster.metas(), *cluster.storages()])
         machine.version = THIS
         machine.kill()
-        with trio.move_on_after(BACK_S):
+        with trio.move_on_after(RESTART_TIMEOUT_S):
             while machine.version is THIS and machine.name in cluster.machines:  # noqa: ASYNC110
                 await trio.sleep(0.1)
             return
-        cluster.watch.violate(f"{machine.name} runs old software on")
+        cluster.watch.violate(f"{machine.name} keeps running old software")

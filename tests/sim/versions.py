@@ -1,8 +1,8 @@
-"""Two versions of the product in one process, each with modules, types and tables of its own.
+"""Two versions of the product in one process, each with its own modules, types and tables.
 
-`THIS` is the source as it is. `NEXT` is the same source loaded once more, under names that begin
-with `next.`, with what `news` changes of it: its processes really know more. Both raise the same
-errors, which the simulator catches. Compiled code is shared, so the copy takes a quarter of a
+`THIS` is the unmodified source. `NEXT` is the same source loaded again under the prefix `next.` and
+patched by `next_version`, so its processes really have more features. Both raise the same error
+classes, which the simulator catches. Compiled code is shared, so the copy takes a quarter of a
 second, once for all seeds of a command.
 """
 
@@ -20,22 +20,22 @@ from tests.sim import news
 
 SHARED = frozenset({"cfs.core.errors"})
 COPIED = frozenset({"tests.sim.bugs", "tests.sim.homes"})
-"""Modules of the simulator that change the product: each version has its own, too."""
+"""Simulator modules that patch the product, and so are loaded once per version."""
 Change = Callable[[Any, Any], None]
 
 
 class Version:
-    """The modules of the source as it is."""
+    """The unmodified product modules."""
 
     name = "this"
 
     def module(self, name: str) -> Any:
-        """Give a module by the name it has in the source."""
+        """Return this version's module with the given source name."""
         return importlib.import_module(name)
 
 
 class Copy(Version):
-    """Modules loaded once more, on demand; `changes`, by module, are made as soon as one is run."""
+    """A second copy of the product's modules, loaded on demand and patched by `changes`."""
 
     def __init__(self, name: str, changes: Mapping[str, Change]) -> None:
         self.name = name
@@ -44,38 +44,38 @@ class Copy(Version):
     def module(self, name: str) -> Any:
         if name in SHARED or not (name.partition(".")[0] == "cfs" or name in COPIED):
             return importlib.import_module(name)
-        own = f"{self.name}.{name}"
-        return sys.modules.get(own) or self._load(name, own)
+        qualified = f"{self.name}.{name}"
+        return sys.modules.get(qualified) or self._load(name, qualified)
 
-    def _load(self, name: str, own: str) -> ModuleType:
-        above, _, last = name.rpartition(".")
-        parent = self.module(above) if above else None
+    def _load(self, name: str, qualified: str) -> ModuleType:
+        package, _, last = name.rpartition(".")
+        parent = self.module(package) if package else None
         spec = importlib.util.find_spec(name)
         assert spec is not None, name
-        made = ModuleType(own)
-        made.__file__ = spec.origin
+        module = ModuleType(qualified)
+        module.__file__ = spec.origin
         if spec.submodule_search_locations is not None:
-            made.__path__ = list(spec.submodule_search_locations)
-        made.__dict__["__builtins__"] = {**vars(builtins), "__import__": self._import}
-        sys.modules[own] = made
+            module.__path__ = list(spec.submodule_search_locations)
+        module.__dict__["__builtins__"] = {**vars(builtins), "__import__": self._import}
+        sys.modules[qualified] = module
         if name not in COPIED and parent is not None:
-            setattr(parent, last, made)
-        exec(spec.loader.get_code(name), made.__dict__)  # type: ignore[union-attr]
+            setattr(parent, last, module)
+        exec(spec.loader.get_code(name), module.__dict__)  # type: ignore[union-attr]
         if name in self._changes:
-            self._changes[name](made, self)
-        return made
+            self._changes[name](module, self)
+        return module
 
     def _import(
         self, name: str, variables: Any = None, local: Any = None, names: Any = (), level: int = 0
     ) -> Any:
-        """Do what `import` does in a module of this copy."""
+        """Implement `import` for the modules of this copy."""
         if name.partition(".")[0] != "cfs":
             return builtins.__import__(name, variables, local, names, level)
-        found = self.module(name)
-        for each in names or ():
-            if not hasattr(found, each):
-                setattr(found, each, self.module(f"{name}.{each}"))
-        return found if names else self.module("cfs")
+        module = self.module(name)
+        for attribute in names or ():
+            if not hasattr(module, attribute):
+                setattr(module, attribute, self.module(f"{name}.{attribute}"))
+        return module if names else self.module("cfs")
 
 
 THIS = Version()
@@ -84,12 +84,12 @@ ALL = (THIS, NEXT)
 
 
 def load() -> None:
-    """Have the copy ready: before runs are forked, so that it is made once."""
+    """Load the next version before runs are forked, so that it is loaded only once."""
     for role in ("meta_node", "storage_node", "client_node"):
         NEXT.module(f"cfs.fs.node.{role}")
 
 
 def everywhere(module: str, **values: Any) -> None:
-    """Set names of a module in every version."""
+    """Set global variables of a module in every version."""
     for version in ALL:
         vars(version.module(module)).update(values)

@@ -1,8 +1,8 @@
-"""What must hold at every moment, watched while a run goes on.
+"""Raft invariants that are checked continuously during a run.
 
-* one leader a group and term;
-* the command at an index of a group is the same on every replica that applies it, for ever;
-* what is applied on a node is never taken back below what it had flushed or acknowledged.
+* There is at most one leader per group and term.
+* Every replica that ever applies an index of a group applies the same command.
+* A node's applied state never falls behind the state that it flushed or acknowledged.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from typing import Any
 
 import trio
 
-LOOK_S = 0.05
+POLL_S = 0.05
 
 
 class Violation(Exception):
-    """A promise was broken."""
+    """An invariant was violated."""
 
 
 class Watch:
-    """The invariants of all replicas of all lives."""
+    """Checks invariants across all replicas and their restarts."""
 
     def __init__(self, cluster: Any) -> None:
         self.cluster = cluster
@@ -33,21 +33,21 @@ class Watch:
     def adopt(self, machine: Any, node: Any) -> None:
         """Watch a metadata node's state machines."""
         host = node.host
-        made = host._machines
+        original = host._machines
 
         def machines(group: int) -> Any:
-            return Observed(self, host.node, group, made(group))
+            return Observed(self, host.node, group, original(group))
 
         host._machines = machines
         for number, group in host.groups.items():
             group.applier._commands = Observed(self, host.node, number, group.applier._commands)
 
     def saw(self, node: int, group: int, index: int, command: bytes) -> None:
-        """Compare a command that is being applied with what others applied there."""
+        """Check that a command equals the one that other replicas applied at its index."""
         self.applied += 1
         digest = hashlib.blake2b(command, digest_size=8).digest()
-        known = self.commands.setdefault((group, index), digest)
-        if known != digest:
+        first = self.commands.setdefault((group, index), digest)
+        if first != digest:
             self.violate(f"group {group} index {index}: node {node} applies another command")
 
     def violate(self, text: str) -> None:
@@ -55,7 +55,7 @@ class Watch:
         self.violations.append(text)
 
     async def run(self) -> None:
-        """Look at who leads, for ever."""
+        """Poll the leaders until cancelled, checking that each term has at most one."""
         while True:
             for machine in self.cluster.metas():
                 if machine.node is None or machine.frozen:
@@ -63,14 +63,14 @@ class Watch:
                 for number, group in machine.node.host.groups.items():
                     if group.is_leader:
                         node = machine.node.host.node
-                        known = self.leaders.setdefault((number, group.term), node)
-                        if known != node:
-                            self.violate(f"group {number} term {group.term}: {known} and {node}")
-            await trio.sleep(LOOK_S)
+                        first = self.leaders.setdefault((number, group.term), node)
+                        if first != node:
+                            self.violate(f"group {number} term {group.term}: {first} and {node}")
+            await trio.sleep(POLL_S)
 
 
 class Observed:
-    """A state machine whose commands are compared."""
+    """A state machine wrapper that reports each applied command to `Watch`."""
 
     def __init__(self, watch: Watch, node: int, group: int, inner: Any) -> None:
         self._watch = watch
@@ -93,25 +93,25 @@ class FaultySender:
         self._cluster = cluster
         self._machine = machine
         self._inner = inner
-        self._kept: list[tuple[int, list[bytes], Sequence[bytes]]] = []
+        self._delayed: list[tuple[int, list[bytes], Sequence[bytes]]] = []
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
-        mischief, chance = self._cluster.mischief, self._cluster.sender_chance
-        if mischief:
+        rates, chance = self._cluster.mischief, self._cluster.sender_chance
+        if rates:
             draw = chance.random()
-            if draw < mischief.get("drop", 0):
+            if draw < rates.get("drop", 0):
                 self._cluster.trace.counts["raft batches dropped"] += 1
                 return
-            if chance.random() < mischief.get("repeat", 0):
+            if chance.random() < rates.get("repeat", 0):
                 self._cluster.trace.counts["raft batches repeated"] += 1
                 self._inner.send(node, list(messages), outcomes)
-            if chance.random() < mischief.get("reorder", 0):
+            if chance.random() < rates.get("reorder", 0):
                 self._cluster.trace.counts["raft batches reordered"] += 1
-                self._kept.append((node, list(messages), outcomes))
+                self._delayed.append((node, list(messages), outcomes))
                 return
         self._inner.send(node, messages, outcomes)
-        while self._kept:
-            self._inner.send(*self._kept.pop())
+        while self._delayed:
+            self._inner.send(*self._delayed.pop())
 
     async def send_snapshot(self, node: int, chunk: Any, payload: bytes) -> None:
         await self._inner.send_snapshot(node, chunk, payload)

@@ -1,9 +1,9 @@
-"""What the clients do: names in directories of several shards, files small and large, swaps, locks.
+"""The client workload: namespace operations across shards, file I/O, replacements and locks.
 
-Every client works through `Files` in its own process; each operation and its answer go into the
-history. Objects: `tree` (all names), `file N` (bytes of files that stay where they are), `swap N`
-(a name whose file is replaced by rename). Locks are checked by the intervals in which they were
-surely held.
+Every client uses `Files` in its own process, and each operation and its result go into the history.
+The objects are `tree` (the namespace), `file N` (the contents of a file that is never renamed) and
+`swap N` (a path whose file is replaced by rename). Locks are checked through the intervals in which
+they were certainly held.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from tests.sim.races import Races
 NAMES = (b"a", b"b", b"c", b"d")
 ROOT = 1
 AFTER_S = 1.0
-"""How long clients work, at least, when what they stayed for is over."""
+"""Minimum time that clients keep working after an upgrade."""
 LATE_S = 8.0
-"""How long a client may work on to do all it owes."""
-NEWS = 0.4
-"""Share of the work with what the next version brings, where that is known."""
-WATCHED_A_SECOND = 6.0
-"""What a process that only reads reads."""
+"""Extra time that a client may take to finish its share of operations."""
+NEW_FEATURE_SHARE = 0.4
+"""Share of operations that use the next version's features, once available."""
+READS_PER_SECOND = 6.0
+"""Reads per second of a read-only process."""
 HELD_S = 6.0
 """How long a lock is held at most: longer than a session lives without its client."""
 END = (1 << 63) - 1
@@ -55,11 +55,11 @@ BUSY_BYTES = 200_000
 
 
 class Unobserved(Unavailable):
-    """The workload itself gave up on seeing an object at one moment."""
+    """The workload could not read an object atomically and gave up."""
 
 
 class Plan:
-    """How much of what; drawn from the seed."""
+    """The workload mix, drawn from the seed."""
 
     def __init__(self, chance: random.Random) -> None:
         self.tree = chance.choice((0, 2, 4))
@@ -71,40 +71,40 @@ class Plan:
         self.files = chance.choice((2, 3, 5))
         self.bases = chance.choice((1, 2, 3))
         self.spread = chance.choice((0, 0, 1, 2))
-        """Bases whose new directories lie in any shard."""
+        """Number of base directories whose subdirectories are spread over all shards."""
         self.names = chance.choice((2, 3, 4))
         self.workers = chance.choice((1, 1, 2, 3))
-        """Processes that work at once on each client."""
+        """Number of concurrent processes on each client."""
         self.rate = 30.0
-        """Operations a second and client, in bursts."""
+        """Operations per second and client, issued in bursts."""
         self.large = chance.choice((0.0, 0.1, 0.3))
         """Share of writes of tens to hundreds of KiB."""
         self.same = chance.choice((0.0, 0.2, 0.6))
-        """Share of those that are of what others write too."""
+        """Share of large writes that duplicate other clients' data."""
         self.pool = [chance.randbytes(size) for size in (70_000, 90_000, 150_000)]
         self.readers = 0
-        """Processes on each client that only read: from its caches, where these count."""
+        """Number of read-only processes on each client; they exercise its caches."""
         self.grace_s = 0.0
-        """What the collector waits before a round; nothing may depend on it."""
+        """The garbage collector's delay before a round; safety must not depend on it."""
         self.holds = 0.0
         """Share of locks that are held for seconds."""
         self.busy = 1
-        """How often, to the weights of `FILE_OPS`, a file is changed as databases do."""
+        """Weight of database-style commits, relative to `FILE_OPS`."""
         self.logs = 0
-        """How often a file is synced again and again, where the cluster is at its newest level."""
+        """Weight of repeated small fsyncs; if nonzero, the newest feature level is used."""
         self.racers = 0
-        """Processes on each client that use inodes while their names are removed: `races`."""
+        """Number of processes on each client that race with unlink; see `races`."""
         self.clones = 0.2
-        """Share of the files that replace others which are copies by reference."""
+        """Share of replacement files that are created as clones."""
 
     def widen(self, chance: random.Random) -> None:
-        """Draw what a run may have besides."""
+        """Draw the optional parts of the workload: readers and long-held locks."""
         self.readers = chance.choice((0, 0, 0, 2))
         self.holds = chance.choice((0.0, 0.0, 0.1, 0.3))
 
 
 class World:
-    """What the clients of a run share."""
+    """The state shared by all clients of a run."""
 
     def __init__(self, history: History, plan: Plan, shards: int) -> None:
         self.history = history
@@ -118,24 +118,24 @@ class World:
         self.swap_dir = 0
         self.lock_files: list[int] = []
         self.present: dict[tuple[int, bytes], None] = {}
-        """Names that were there lately: what is worth changing by several at once."""
+        """Recently existing directory entries: good targets for conflicting operations."""
         self.stop_at = 0.0
         self.left: Counter[str] = Counter()
-        """Operations that a client still owes."""
+        """Number of operations that each client still has to run."""
         self.leaving: set[str] = set()
-        """Clients that are to commit everything and end; others take their place."""
+        """Clients that must sync and exit, to be restarted."""
         self.stays = False
-        """Clients work on, and keep something to do for when what they wait for is over."""
+        """Whether clients must keep running and save some operations for after an upgrade."""
         self.kept = 0
         self.journaled: tuple[str, int] | None = None
-        """The client that a journal has last served, and in which shard."""
+        """The client and shard of the latest fsync served by a journal."""
         self.notes: dict[tuple[int, bytes], bytes] = {}
-        """By shard and name: what shards have said to keep."""
+        """The acknowledged note records, by shard and name."""
         self.held: list[tuple[int, str, float, float]] = []
-        """(lock file, client, from, until): surely held."""
+        """(lock file, client, start, end) of each interval in which a lock was certainly held."""
 
     def goes_on(self, client: str) -> bool:
-        """Tell whether a client works on: to the end of the time, and until it did enough."""
+        """Return whether a client has time or operations left and should keep working."""
         if client in self.leaving:
             return False
         now = self.history.clock.now
@@ -147,7 +147,7 @@ class World:
 
     @contextlib.contextmanager
     def staying(self) -> Iterator[None]:
-        """Have clients stay until this is over, and do a third of their work then."""
+        """Keep clients running during the block, and defer a third of their operations."""
         self.stays, self.kept = True, max(self.left.values(), default=0) // 3
         try:
             yield
@@ -155,8 +155,8 @@ class World:
             self.stays = False
             self.stop_at = max(self.stop_at, self.history.clock.now + AFTER_S)
 
-    def noted(self, op: Op) -> None:
-        """Learn from an answer which names are there."""
+    def track_entries(self, op: Op) -> None:
+        """Update the set of existing directory entries from an operation's result."""
         if op.object != "tree" or op.result is None or op.kind in {"lookup", "list"}:
             return
         args = op.args[1:] if op.kind == "link" else op.args
@@ -168,7 +168,7 @@ class World:
             self.present.pop(args[:2], None)
 
     async def prepare(self, files: Files) -> None:
-        """Make what is always there; durable on return."""
+        """Create the fixed directories and files; they are durable on return."""
         for n, name in enumerate(self.base_names):
             attr = await files.mkdir(ROOT, name, 0o755)
             self.bases.append(attr.ino)
@@ -191,13 +191,13 @@ class World:
 
 
 def name_in(shard: int, shards: int, stem: bytes) -> bytes:
-    """Give a name for a directory of the root that lies in this shard."""
+    """Return a name for a top-level directory that is placed in `shard`."""
     names = (b"%s.%d" % (stem, n) for n in range(1000))
     return next(n for n in names if home_of_directory(ROOT, n, shards, spread=False) == shard)
 
 
 class Worker:
-    """A process that works in one life of one client; `number`: which of those at once."""
+    """A workload process on a client; `number` distinguishes concurrent workers."""
 
     def __init__(
         self, world: World, files: Files, name: str, chance: random.Random, number: int = 0
@@ -209,21 +209,21 @@ class Worker:
         self.client = name.partition(".")[0]
         self.chance = chance
         self.directories: list[int] = []
-        """Inodes of directories it made or met."""
+        """Inodes of the directories that this worker created or looked up."""
         self.known: list[int] = []
-        """Inodes of files it met."""
+        """Inodes of the files that this worker created or looked up."""
         self.count = number << 32
         self.number = number
         files.client.on_expired.append(lambda _shard: self.history.lost(self.name))
 
     @property
     def now(self) -> float:
-        """The true time, which no process knows."""
+        """The true simulation time, without any machine's clock drift."""
         now: float = self.history.clock.now
         return now
 
     async def run(self) -> None:
-        """Work until the run stops, then commit everything."""
+        """Run random operations until the workload ends."""
         world, plan = self.world, self.world.plan
         kinds = ["tree", "file", "swap", "lock"]
         weights = [plan.tree, plan.file, plan.swap, plan.lock]
@@ -232,7 +232,7 @@ class Worker:
                 await trio.sleep(0.1)
                 continue
             kind = self.chance.choices(kinds, weights)[0]
-            if self.knows_news and self.chance.random() < NEWS:
+            if self.knows_news and self.chance.random() < NEW_FEATURE_SHARE:
                 kind = "news"
             await getattr(self, kind)()
             world.left[self.client] -= 1
@@ -240,9 +240,10 @@ class Worker:
             await trio.sleep(self.chance.expovariate(0.3 * plan.rate) if pause else 0)
 
     async def watch(self, number: int) -> None:
-        """Read one file, and one name, until the run stops.
+        """Read one file and look up one name repeatedly until the run stops.
 
-        Only this: what its client has of them may be all that it can have, for as long as it may.
+        The reader touches nothing else, so its client can serve it from the cache for as long as
+        the leases allow.
         """
         world, chance = self.world, self.chance
         number %= len(world.files)
@@ -253,10 +254,10 @@ class Worker:
                 await self.did(f"file {number}", "read", (), lambda: self._read(ino))
             else:
                 await self._lookup(parent, name)
-            await trio.sleep(chance.expovariate(WATCHED_A_SECOND))
+            await trio.sleep(chance.expovariate(READS_PER_SECOND))
 
     async def finish(self) -> None:
-        """Commit everything; what cannot be is said to be lost."""
+        """Sync all changes, and record them as durable or possibly lost."""
         history = self.history
         keys = [key for key in history._open if key[0] == self.name]
         marked = [op for key in keys for op in history.unsynced(*key)]
@@ -268,14 +269,14 @@ class Worker:
             history.synced(self.name, marked)
 
     def _may_have_lost(self, error: CfsError, object_: str | None = None) -> None:
-        """Note what a failed sync says: EIO tells of a loss; else it is all still to be written."""
-        assert error.errno != errno.EDQUOT, "what was accepted is not refused later"
+        """Record a failed sync: EIO reports a loss; otherwise the data is still pending."""
+        assert error.errno != errno.EDQUOT, "an accepted write must not fail its quota later"
         self.world.explanations.met(error, "sync")
         if error.errno == errno.EIO:
             self.history.lost(self.name, object_)
 
     async def did(self, object_: str, kind: str, args: tuple[Any, ...], call: Any) -> Op:
-        """Do one operation and note its answer."""
+        """Run one operation and record its result in the history."""
         op = self.history.begin(self.name, object_, kind, *args)
         try:
             value = await call()
@@ -294,18 +295,18 @@ class Worker:
             self.history.end(op, None)
         else:
             self.history.end(op, ("ok", value))
-        self.world.noted(op)
+        self.world.track_entries(op)
         return op
 
-    # --- what the next version brings
+    # --- features of the next version
 
     @property
     def knows_news(self) -> bool:
-        """Tell whether this client and the cluster know labels and notes."""
+        """Whether this client and the cluster support the next version's features."""
         return hasattr(self.files, "set_label") and self.files.knows_news()
 
     async def news(self) -> None:
-        """Label a file, look at a label, or have a shard keep a note."""
+        """Use a feature of the next version: set or read a label, or store a note."""
         number = self.chance.randrange(len(self.world.files))
         ino = self.world.files[number]
         kind = self.chance.choice(("label", "label", "look", "note"))
@@ -326,16 +327,16 @@ class Worker:
             with contextlib.suppress(CfsError):
                 await self.files.note(shard, name, text)
                 self.world.notes[shard, name] = text
-                self.history.trace.counts["notes kept"] += 1
+                self.history.trace.counts["notes stored"] += 1
 
     async def read_label(self, number: int) -> None:
-        async def look() -> bytes:
+        async def read() -> bytes:
             label = (await self.files.getattr(self.world.files[number])).label
             return b"%d" % label if label else b""
 
-        await self.did(f"label {number}", "read", (), look)
+        await self.did(f"label {number}", "read", (), read)
 
-    # --- names
+    # --- namespace operations
 
     def _parent(self) -> int:
         bases = self.world.bases
@@ -344,7 +345,7 @@ class Worker:
         return self.chance.choice(bases)
 
     def _target(self, parent: int) -> int:
-        """Choose where to rename to: rather elsewhere, which may be another shard."""
+        """Choose a rename's target directory, preferring one that may be in another shard."""
         others = [base for base in self.world.bases if base != parent]
         return (
             self.chance.choice(others) if others and self.chance.random() < 0.6 else self._parent()
@@ -356,20 +357,22 @@ class Worker:
     async def tree(self) -> None:
         kind = self.chance.choices(list(TREE_OPS), list(TREE_OPS.values()))[0]
         parent, name, files = self._parent(), self._name(), self.files
-        met = {*self.world.bases, *self.directories}  # else nobody may know its inode number yet
-        present = [there for there in list(self.world.present)[-8:] if there[0] in met]
+        visited = {*self.world.bases, *self.directories}  # the model may not know other inodes yet
+        present = [entry for entry in list(self.world.present)[-8:] if entry[0] in visited]
         if kind in ON_PRESENT and present and self.chance.random() < 0.6:
             parent, name = self.chance.choice(present)
         match kind:
             case "create":
-                await self._made(kind, parent, name, lambda: files.mknod(
+                await self._create(kind, parent, name, lambda: files.mknod(
                     parent, name, stat.S_IFREG | 0o644))  # fmt: skip
             case "mkdir":
-                op = await self._made(kind, parent, name, lambda: files.mkdir(parent, name, 0o755))
+                op = await self._create(
+                    kind, parent, name, lambda: files.mkdir(parent, name, 0o755)
+                )
                 if op.result is not None and op.result[0] == "ok":
                     self.directories.append(op.result[1])
             case "symlink":
-                await self._made(kind, parent, name, lambda: files.symlink(parent, name, b"x"))
+                await self._create(kind, parent, name, lambda: files.symlink(parent, name, b"x"))
             case "unlink" | "rmdir":
                 remove = getattr(files, kind)
                 await self.did("tree", kind, (parent, name), lambda: remove(parent, name))
@@ -386,11 +389,11 @@ class Worker:
             case "syncdir":
                 await self._sync_directory(parent)
 
-    async def _made(self, kind: str, parent: int, name: bytes, call: Any) -> Op:
-        async def made() -> int:
+    async def _create(self, kind: str, parent: int, name: bytes, call: Any) -> Op:
+        async def create() -> int:
             return (await call()).ino
 
-        op = await self.did("tree", kind, (parent, name), made)
+        op = await self.did("tree", kind, (parent, name), create)
         if kind == "create" and op.result is not None and op.result[0] == "ok":
             self.known.append(op.result[1])
         return op
@@ -405,7 +408,7 @@ class Worker:
             await self.did("tree", "link", (ino, parent, name), linked)
 
     async def _lookup(self, parent: int, name: bytes) -> None:
-        async def looked() -> tuple[str, int, int]:
+        async def lookup() -> tuple[str, int, int]:
             attr = await self.files.lookup(parent, name)
             kind = "d" if stat.S_ISDIR(attr.mode) else "l" if stat.S_ISLNK(attr.mode) else "f"
             if kind == "d":
@@ -414,10 +417,10 @@ class Worker:
                 self.known.append(attr.ino)
             return kind, attr.ino, attr.nlink
 
-        await self.did("tree", "lookup", (parent, name), looked)
+        await self.did("tree", "lookup", (parent, name), lookup)
 
     async def _listed(self, ino: int) -> tuple[tuple[bytes, str], ...]:
-        """List a directory at one moment. Raises Unobserved: it came in pieces, as it may."""
+        """List a directory atomically. Raises Unobserved if it always takes several pages."""
         for _ in range(5):
             entries, pieces = await self._pages(ino)
             if pieces <= 1:
@@ -459,7 +462,7 @@ class Worker:
         finally:
             await self.files.releasedir(handle)
 
-    # --- bytes
+    # --- file contents
 
     def _bytes(self) -> bytes:
         self.count += 1
@@ -482,10 +485,10 @@ class Worker:
         elif kind == "truncate":
             size = self.chance.choice((0, 0, 100, 6000))
 
-            async def cut() -> None:
+            async def truncate() -> None:
                 await self.files.setattr(ino, size=size)
 
-            await self.did(object_, "truncate", (size,), cut)
+            await self.did(object_, "truncate", (size,), truncate)
         elif kind == "busy":
             await self._commit_as_databases(ino, object_)
         elif kind == "log":
@@ -520,7 +523,7 @@ class Worker:
                 await files.release(fh)
 
     async def _commit_as_databases(self, ino: int, object_: str) -> None:
-        """Overwrite the busy part of a file and append a record: that one keeps a segment alive."""
+        """Overwrite a file's hot range and append a record, which keeps the segment alive."""
         files, data, record = self.files, self.chance.randbytes(BUSY_BYTES), self._bytes()[:900]
         try:
             fh = await files.open(ino, os.O_WRONLY)
@@ -572,7 +575,7 @@ class Worker:
         temporary = b"%s.%d" % (self.name.encode(), self.count)
         sync = self.chance.random() < 0.4
         clone = self.chance.random() < self.world.plan.clones
-        kept: list[int] = []
+        synced: list[int] = []
 
         async def replaced() -> None:
             files, new = self.files, temporary
@@ -584,17 +587,17 @@ class Worker:
                 await files.rename(self.world.swap_dir, new, self.world.swap_dir, name)
                 if sync:
                     await files.fsync(fh)
-                    kept.append(fh)
+                    synced.append(fh)
             finally:
                 await files.release(fh)
 
         op = await self.did(object_, "replace", (data,), replaced)
-        if kept and op.result is not None:
+        if synced and op.result is not None:
             before = self.history.unsynced(self.name, object_)
             self.history.synced(self.name, [op, *(o for o in before if o.ret <= op.invoke)])
 
     async def _cloned(self, source: int, name: bytes, length: int) -> tuple[int, bytes]:
-        """Make a copy of an open file, then overwrite and remove that; give the copy, its name."""
+        """Clone an open file, overwrite and unlink it; return the clone's handle and name."""
         files, parent = self.files, self.world.swap_dir
         target, _ = await files.create_file(parent, name + b"c", 0o644, os.O_RDWR)
         done = 0
@@ -623,7 +626,7 @@ class Worker:
     # --- locks
 
     async def lock(self) -> None:
-        """Hold an exclusive lock for a while, and note for how long that was sure."""
+        """Hold an exclusive lock briefly and record the interval when it was certainly held."""
         files, chance = self.files, self.chance
         number = chance.randrange(len(self.world.lock_files))
         ino, flock = self.world.lock_files[number], number == 1
@@ -643,11 +646,11 @@ class Worker:
         began = until = self.now
         long = self.world.plan.holds and chance.random() < self.world.plan.holds
         over = began + (HELD_S * chance.random() if long else 0.0)
-        for turn in range(1000 if long else chance.randrange(1, 6)):
+        for iteration in range(1000 if long else chance.randrange(1, 6)):
             if not files.client.session.trusted(shard) or not files.holds_locks(ino):
                 break
             until = self.now
-            if turn and long and (until > over or until > self.world.stop_at):
+            if iteration and long and (until > over or until > self.world.stop_at):
                 break
             await trio.sleep(0.02 * chance.random())
         counts["lock held for seconds"] += until - began > 1

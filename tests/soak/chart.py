@@ -1,4 +1,4 @@
-"""Lines over time, as SVG that needs nothing else."""
+"""Time series charts as self-contained SVG."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def chart(
     size: tuple[int, int] = (920, 220),
     log: bool = False,
 ) -> str:
-    """Draw named lines, each in pieces (a process's lives), from 0 to `end` seconds.
+    """Draw named time series from 0 to `end` seconds, with one piece per process lifetime.
 
-    `say` writes a value; `spans` are (from, until, what) and shaded behind the lines.
+    `say` formats a value. `spans` are (start, end, label) and are shaded behind the lines.
     """
     width, height = size
     values = [v for pieces in lines.values() for points in pieces for _, v in points] or [1.0]
@@ -40,38 +40,40 @@ def chart(
         part = (scale(value) - low) / (high - low)
         return height - BOTTOM - (height - TOP - BOTTOM) * part
 
-    drawn = [f'<svg viewBox="0 0 {width} {height}" width="{width}" height="{height}" role="img">']
-    for began, until, what in spans:
-        drawn.append(
+    elements = [
+        f'<svg viewBox="0 0 {width} {height}" width="{width}" height="{height}" role="img">'
+    ]
+    for began, until, text in spans:
+        elements.append(
             f'<rect class="span" x="{x(began):.1f}" y="{TOP}" height="{height - TOP - BOTTOM}" '
-            f'width="{max(1.0, x(until) - x(began)):.1f}"><title>{html.escape(what)}</title></rect>'
+            f'width="{max(1.0, x(until) - x(began)):.1f}"><title>{html.escape(text)}</title></rect>'
         )
     for tick in ticks:
         at = f"{y(tick):.1f}"
-        drawn.append(f'<path class="grid" d="M{LEFT} {at}H{width - RIGHT}"/>')
-        drawn.append(f'<text x="{LEFT - 5}" y="{at}" dy="4" class="y">{say(tick)}</text>')
+        elements.append(f'<path class="grid" d="M{LEFT} {at}H{width - RIGHT}"/>')
+        elements.append(f'<text x="{LEFT - 5}" y="{at}" dy="4" class="y">{say(tick)}</text>')
     for minute in _minutes(end, 4 if width < 400 else 10):
-        place = f'x="{x(minute * 60):.1f}" y="{height - 5}"'
-        drawn.append(f'<text {place} class="x">{minute:g} min</text>')
+        position = f'x="{x(minute * 60):.1f}" y="{height - 5}"'
+        elements.append(f'<text {position} class="x">{minute:g} min</text>')
     for (name, pieces), colour in zip(lines.items(), itertools.cycle(COLOURS), strict=False):
         for points in pieces:
             path = "L".join(f"{x(at):.1f} {y(value):.1f}" for at, value in points)
-            drawn.append(
+            elements.append(
                 f'<path class="line" stroke="{colour}" d="M{path}">'
                 f"<title>{html.escape(name)}</title></path>"
             )
-    return "".join([*drawn, "</svg>"])
+    return "".join([*elements, "</svg>"])
 
 
 def legend(names: Iterable[str]) -> str:
-    """Say which colour is which line."""
+    """Return an HTML legend that maps colours to series names."""
     entries = zip(names, itertools.cycle(COLOURS), strict=False)
     marks = (f'<span><i style="background:{c}"></i>{html.escape(n)}</span>' for n, c in entries)
     return f'<p class="legend">{"".join(marks)}</p>'
 
 
 def _steps(highest: float) -> list[float]:
-    """Give four to six round figures from 0 to above the highest."""
+    """Return four to six round axis ticks from 0 to at least `highest`."""
     rough = max(highest, 1e-9) / 4
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * n for n in (1, 2, 2.5, 5, 10) if power * n >= rough)

@@ -3,8 +3,8 @@
     python -m tests.soak --hours 0.5 --report build/soak.html
 
 Each round works in a directory of its own, with the histories and checks of `tests.chaos`, and
-removes it. The first server and the first client are never killed: what they take at the end tells
-of leaks. Interrupted, it reports on what it saw. Needs root.
+removes it. The first server and the first client are never killed: their final resource usage
+reveals leaks. An interrupted run still writes its report. Needs root.
 """
 
 from __future__ import annotations
@@ -41,32 +41,32 @@ ROUND_S = 75.0
 REST_S = 12.0
 SLICES = 40
 SAMPLES = 400
-TURNS = (cut_once, stop_once, kill_once, power_once, client_once)
+FAULTS = (cut_once, stop_once, kill_once, power_once, client_once)
 
 
 def main(arguments: list[str]) -> int:
-    """Soak a cluster; 1 when a history was not explained or a wrong byte was read."""
+    """Run the soak test; return 1 if a history is inconsistent or a read was wrong."""
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--hours", type=float, default=1.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--report", type=Path, default=Path("build/soak.html"))
-    chosen = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     if os.geteuid():
         parser.error("needs root, for namespaces and mounts")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    seconds = chosen.hours * 3600
+    seconds = args.hours * 3600
     soak = Soak(Latencies(max(15.0, seconds / SLICES)))
-    chosen.report.parent.mkdir(parents=True, exist_ok=True)
+    args.report.parent.mkdir(parents=True, exist_ok=True)
     try:
-        _work(soak, seconds, chosen.seed, chosen.report.with_suffix(""))
+        _work(soak, seconds, args.seed, args.report.with_suffix(""))
     except KeyboardInterrupt:
         soak.violations.append("interrupted")
     except (AssertionError, OSError, subprocess.SubprocessError) as error:
         soak.violations.append(f"the run ended: {error}"[:2000])
     finally:
-        chosen.report.write_text(page(soak))
-    _tell(soak)
-    print(f"report: {chosen.report}")
+        args.report.write_text(page(soak))
+    _print_findings(soak)
+    print(f"report: {args.report}")
     return 1 if soak.violations else 0
 
 
@@ -84,11 +84,11 @@ def _work(soak: Soak, seconds: float, seed: int, kept: Path) -> None:
 
 
 def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
-    place = f"round-{soak.rounds}"
+    directory = f"round-{soak.rounds}"
     journal = Journal()
     faults = functools.partial(_faults, soak, began)
     report = go_through(
-        cluster, journal, faults, (*KINDS, *BULK), seconds=ROUND_S, seed=seed, place=place
+        cluster, journal, faults, (*KINDS, *BULK), seconds=ROUND_S, seed=seed, place=directory
     )
     for at, kind, took in journal.times:
         soak.latencies.add(kind, at - began, took)
@@ -96,8 +96,8 @@ def _round(soak: Soak, cluster: Cluster, began: float, seed: int) -> None:
     soak.operations += report.answered
     soak.healed_s = max(soak.healed_s, report.healed_s)
     soak.errors += report.errors
-    soak.violations += [f"{place}: {violation}" for violation in report.violations]
-    shutil.rmtree(cluster.clients[0].mount / place)
+    soak.violations += [f"{directory}: {violation}" for violation in report.violations]
+    shutil.rmtree(cluster.clients[0].mount / directory)
     print(report.text(), flush=True)
 
 
@@ -108,20 +108,20 @@ def _faults(soak: Soak, began: float, nemesis: Nemesis) -> None:
     nemesis.sleep(REST_S)
     for _ in nemesis.rounds(rest_s=REST_S):
         before, start = Counter(nemesis.counts), time.monotonic()
-        nemesis.chance.choice(TURNS)(nemesis)
+        nemesis.chance.choice(FAULTS)(nemesis)
         done = nemesis.counts - before
         soak.faults += done
         soak.spells.append((start - began, time.monotonic() - began, ", ".join(done)))
 
 
-def _tell(soak: Soak) -> None:
-    """Say what stands out."""
+def _print_findings(soak: Soak) -> None:
+    """Print the leaks, slowdowns and violations."""
     for growth in growths(soak.samples):
         if growth.too_much:
             print(f"GREW {growth.process}: {growth.figure} from {growth.early} to {growth.late} "
                   f"in {growth.life_s / 60:.0f} minutes")  # fmt: skip
     for pace in paces(soak.latencies, soak.seconds):
         if pace.too_slow:
-            print(f"SLOWER {pace.kind}: half within {pace.early:.4f} s, later {pace.late:.4f} s")
+            print(f"SLOWER {pace.kind}: median {pace.early:.4f} s, later {pace.late:.4f} s")
     for violation in soak.violations:
         print(f"VIOLATION {violation}")

@@ -1,6 +1,6 @@
-"""How long operations took, by kind and by slice of the time: a bounded count for each.
+"""Latency histograms of bounded size, by operation kind and time slice.
 
-A time is counted in one of eight steps to every doubling, so percentiles are within 9 %.
+There are eight buckets per doubling, so percentiles are accurate to 9 %.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ STEPS = 8
 
 
 class Latencies:
-    """Counts of times; many threads may add."""
+    """Thread-safe latency histograms."""
 
     def __init__(self, slice_s: float) -> None:
         self.slice_s = slice_s
@@ -21,7 +21,7 @@ class Latencies:
         self._counts: dict[str, dict[int, Counter[int]]] = defaultdict(lambda: defaultdict(Counter))
 
     def add(self, kind: str, at: float, seconds: float) -> None:
-        """Count an operation that began at `at`, seconds since the beginning."""
+        """Record the latency of an operation that began `at` seconds into the run."""
         step = math.ceil(math.log2(max(seconds, 1e-6)) * STEPS)
         with self._lock:
             self._counts[kind][int(at / self.slice_s)][step] += 1
@@ -33,22 +33,22 @@ class Latencies:
         return sum(counts.total() for counts in self._counts[kind].values())
 
     def over_time(self, kind: str, share: float) -> list[tuple[float, float]]:
-        """Give (middle of the slice, seconds within which that share of its operations ended)."""
+        """Return (midpoint, latency at quantile `share`) for each time slice."""
         return [
-            ((at + 0.5) * self.slice_s, _within(counts, share))
+            ((at + 0.5) * self.slice_s, _quantile(counts, share))
             for at, counts in sorted(self._counts[kind].items())
         ]
 
     def between(self, kind: str, start: float, end: float, share: float) -> float | None:
-        """Give that figure for all slices that begin between two times; None without operations."""
+        """Return a latency quantile over the slices from `start` to `end`; None if empty."""
         chosen: Counter[int] = Counter()
         for at, counts in self._counts[kind].items():
             if start <= at * self.slice_s < end:
                 chosen += counts
-        return _within(chosen, share) if chosen else None
+        return _quantile(chosen, share) if chosen else None
 
 
-def _within(counts: Counter[int], share: float) -> float:
+def _quantile(counts: Counter[int], share: float) -> float:
     wanted = share * counts.total()
     for step in sorted(counts):
         wanted -= counts[step]

@@ -1,4 +1,4 @@
-"""The report of a soak: one HTML file with everything in it."""
+"""The soak test's report: one self-contained HTML file."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ svg text { font: 11px system-ui, sans-serif; fill: #666 } .y { text-anchor: end 
 .small h3 { font-size: .85em; font-weight: 600; margin: .2em 0 }
 pre { white-space: pre-wrap; font-size: .85em }
 """
-FIGURES = {"memory": "Memory (RssAnon)", "descriptors": "Open descriptors", "threads": "Threads"}
+METRICS = {"memory": "Memory (RssAnon)", "descriptors": "Open descriptors", "threads": "Threads"}
 
 
 class Soak(msgspec.Struct):
-    """What a soak saw; times are seconds since its beginning."""
+    """The measurements of a soak test; times are seconds since its start."""
 
     latencies: Latencies
     samples: dict[str, list[Sample]] = {}
@@ -49,43 +49,46 @@ class Soak(msgspec.Struct):
 
 
 def page(soak: Soak) -> str:
-    """Write the report."""
+    """Return the report as HTML."""
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8"><title>CFS soak</title>',
         f"<style>{STYLE}</style><h1>CFS soak, {soak.seconds / 60:.0f} minutes</h1>",
         _summary(soak),
     ]
-    for figure, title in FIGURES.items():
+    for figure, title in METRICS.items():
         parts += [f"<h2>{title}</h2>", _processes(soak, figure)]
     parts += [
-        "<p>Shaded: a fault. A line that begins anew is a process that was started again.</p>",
-        "<h2>What each process took, early and late in its longest life</h2>", _growth_table(soak),
-        "<h2>How long operations took</h2>",
-        legend(("half of them within", "99 of 100 within")), _latencies(soak), _pace_table(soak),
-    ]  # fmt: skip
+        "<p>Shaded areas are faults. A break in a line is a process restart.</p>",
+        "<h2>Resource usage, early and late in each process's longest run</h2>",
+        _growth_table(soak),
+        "<h2>Latency</h2>",
+        legend(("median", "99th percentile")),
+        _latencies(soak),
+        _pace_table(soak),
+    ]
     return "\n".join([*parts, "</html>\n"])
 
 
-def say_bytes(value: float) -> str:
+def format_bytes(value: float) -> str:
     return f"{value / (1 << 20):.0f} MiB"
 
 
-def say_seconds(value: float) -> str:
+def format_seconds(value: float) -> str:
     return f"{value:g} s" if value >= 1 else f"{value * 1000:.3g} ms"
 
 
 def _summary(soak: Soak) -> str:
     faults = ", ".join(f"{n} {what}" for what, n in sorted(soak.faults.items())) or "none"
     errors = ", ".join(f"{what} {n}" for what, n in soak.errors.most_common(12)) or "none"
-    said = (
+    summary = (
         f"{soak.rounds} rounds of work, {soak.operations} operations in histories; "
         f"faults: {faults}; healthy again within {soak.healed_s:.1f} s; errors that applications "
         f"saw: {html.escape(errors)}."
     )
-    wrong = [html.escape(v) for v in soak.violations]
-    state = "good" if not wrong else "bad"
-    told = "\n".join(wrong) or "Every history is explained; no wrong byte was read."
-    return f"<p>{said}</p><pre class='{state}'>{told}</pre>"
+    violations = [html.escape(v) for v in soak.violations]
+    state = "good" if not violations else "bad"
+    details = "\n".join(violations) or "All histories are consistent, and all reads were correct."
+    return f"<p>{summary}</p><pre class='{state}'>{details}</pre>"
 
 
 def _processes(soak: Soak, figure: str) -> str:
@@ -93,7 +96,7 @@ def _processes(soak: Soak, figure: str) -> str:
     for name, samples in sorted(soak.samples.items()):
         lives = itertools.groupby(samples, key=lambda s: s.pid)
         lines[name] = [[(s.at, getattr(s, figure)) for s in life] for _, life in lives]
-    say = say_bytes if figure == "memory" else "{:.0f}".format
+    say = format_bytes if figure == "memory" else "{:.0f}".format
     return legend(lines) + chart(lines, end=soak.seconds, say=say, spans=soak.spells)
 
 
@@ -102,7 +105,12 @@ def _latencies(soak: Soak) -> str:
     for kind in soak.latencies.kinds():
         lines = {s: [soak.latencies.over_time(kind, float(s))] for s in ("0.5", "0.99")}
         drawn = chart(
-            lines, end=soak.seconds, say=say_seconds, spans=soak.spells, size=(300, 120), log=True
+            lines,
+            end=soak.seconds,
+            say=format_seconds,
+            spans=soak.spells,
+            size=(300, 120),
+            log=True,
         )
         boxes.append(f"<div><h3>{html.escape(kind)}</h3>{drawn}</div>")
     return f'<div class="small">{"".join(boxes)}</div>'
@@ -111,7 +119,7 @@ def _latencies(soak: Soak) -> str:
 def _growth_table(soak: Soak) -> str:
     rows = []
     for growth in growths(soak.samples):
-        say = say_bytes if growth.figure == "memory" else str
+        say = format_bytes if growth.figure == "memory" else str
         cells = (growth.process, growth.figure, say(growth.early), say(growth.late),
                  f"{growth.life_s / 60:.1f} min")  # fmt: skip
         rows.append((cells, growth.too_much))
@@ -121,16 +129,16 @@ def _growth_table(soak: Soak) -> str:
 def _pace_table(soak: Soak) -> str:
     rows = []
     for pace in paces(soak.latencies, soak.seconds):
-        whole = [soak.latencies.between(pace.kind, 0, soak.seconds + 1, s) for s in (0.5, 0.99)]
+        overall = [soak.latencies.between(pace.kind, 0, soak.seconds + 1, s) for s in (0.5, 0.99)]
         cells = (pace.kind, str(soak.latencies.count(pace.kind)),
-                 *(say_seconds(s or 0) for s in (*whole, pace.early, pace.late)))  # fmt: skip
+                 *(format_seconds(s or 0) for s in (*overall, pace.early, pace.late)))  # fmt: skip
         rows.append((cells, pace.too_slow))
-    names = ("operation", "count", "half within", "99 % within", "half, early", "half, late")
+    names = ("operation", "count", "median", "p99", "early median", "late median")
     return _table(names, rows)
 
 
 def _table(names: Iterable[str], rows: Iterable[tuple[Iterable[str], bool]]) -> str:
-    """Make a table; a row that is marked stands out."""
+    """Return an HTML table with the marked rows highlighted."""
     head = "".join(f"<th>{name}</th>" for name in names)
     body = "".join(
         f"<tr{' class=bad' if marked else ''}>"

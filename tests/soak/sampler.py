@@ -1,4 +1,4 @@
-"""Memory, descriptors and threads of every process of a cluster, looked at now and then."""
+"""Periodically samples the memory, descriptors and threads of every cluster process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.chaos.cluster import Cluster
 
 @dataclasses.dataclass(frozen=True)
 class Sample:
-    """One process at one moment; `at` in seconds since the beginning."""
+    """One process's resource usage, `at` seconds into the run."""
 
     at: float
     pid: int
@@ -25,14 +25,14 @@ class Sample:
 
 
 class Sampler:
-    """Samples by process: `a meta`, `a storage`, ..., `d mount`, ..."""
+    """A thread that collects samples by process name, such as `a meta` or `d mount`."""
 
     def __init__(self, cluster: Cluster, began: float, every_s: float) -> None:
         self.samples: dict[str, list[Sample]] = defaultdict(list)
         self._cluster = cluster
         self._began = began
         self._every_s = every_s
-        self._over = threading.Event()
+        self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sampler", daemon=True)
 
     def __enter__(self) -> dict[str, list[Sample]]:
@@ -40,34 +40,34 @@ class Sampler:
         return self.samples
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stopping.set()
         self._thread.join()
 
     def _run(self) -> None:
-        while not self._over.wait(self._every_s):
+        while not self._stopping.wait(self._every_s):
             for name, pid in self._processes():
                 with contextlib.suppress(OSError, KeyError):  # it ended meanwhile
-                    self.samples[name].append(look(pid, time.monotonic() - self._began))
+                    self.samples[name].append(sample_process(pid, time.monotonic() - self._began))
 
     def _processes(self) -> list[tuple[str, int]]:
-        found = [
+        processes = [
             (f"{server.name} {role}", process)
             for server in self._cluster.servers
             for role, process in zip(("meta", "storage"), server.processes, strict=True)
         ]
-        found += [(f"{client.name} mount", client.process) for client in self._cluster.clients]
-        return [(name, process.running.pid) for name, process in found if process.alive]
+        processes += [(f"{client.name} mount", client.process) for client in self._cluster.clients]
+        return [(name, process.running.pid) for name, process in processes if process.alive]
 
 
-def look(pid: int, at: float) -> Sample:
-    """Look at a process. Raises OSError or KeyError when it is gone."""
-    place = Path("/proc") / str(pid)
-    lines = (line.partition(":") for line in (place / "status").read_text().splitlines())
-    said = {name: value.split() for name, _, value in lines}
+def sample_process(pid: int, at: float) -> Sample:
+    """Sample a process's resource usage. Raises OSError or KeyError if it has exited."""
+    proc = Path("/proc") / str(pid)
+    lines = (line.partition(":") for line in (proc / "status").read_text().splitlines())
+    fields = {name: value.split() for name, _, value in lines}
     return Sample(
         at=at,
         pid=pid,
-        memory=int(said["RssAnon"][0]) << 10,
-        descriptors=sum(1 for _ in (place / "fd").iterdir()),
-        threads=int(said["Threads"][0]),
+        memory=int(fields["RssAnon"][0]) << 10,
+        descriptors=sum(1 for _ in (proc / "fd").iterdir()),
+        threads=int(fields["Threads"][0]),
     )

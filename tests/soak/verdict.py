@@ -1,8 +1,8 @@
-"""What grew and what got slower, judged when a soak is over.
+"""Detects resource leaks and slowdowns at the end of a soak test.
 
-A process is judged by its longest life, from when its caches are full: the least it took in the
-first fifth of that time against the least of the last. An operation is judged by its median
-in the first and in the last third of the time.
+For a process, only its longest lifetime counts, from the time when its caches are full: the minimum
+usage in the first fifth is compared with that in the last fifth. For an operation, the median
+latency in the first third of the run is compared with that in the last third.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from tests.soak.latency import Latencies
 from tests.soak.sampler import Sample
 
 GROWTH_MAX = {"memory": 32 << 20, "descriptors": 32, "threads": 16}
-"""What a process may take more."""
+"""The growth allowed per process for each resource."""
 FULL_S = 180.0
-"""Caches of a mount are full after that; they have bounds."""
+"""Warm-up time after which a mount's bounded caches are full."""
 SAMPLES_MIN = 15
 SLOWER = 2.0
 SLOWER_S_MIN = 0.005
@@ -24,7 +24,7 @@ SLOWER_S_MIN = 0.005
 
 @dataclasses.dataclass(frozen=True)
 class Growth:
-    """One figure of one process, early and late in its longest life."""
+    """One process's usage of one resource, early and late in its longest lifetime."""
 
     process: str
     figure: str
@@ -38,25 +38,25 @@ class Growth:
 
 
 def growths(samples: dict[str, list[Sample]]) -> list[Growth]:
-    """Judge every process that lived long enough."""
-    found = []
+    """Return the resource growth of every process that ran long enough."""
+    results = []
     for process, seen in sorted(samples.items()):
         ((pid, _),) = Counter(s.pid for s in seen).most_common(1)
-        whole = [s for s in seen if s.pid == pid]
-        life = [s for s in whole if s.at >= whole[0].at + FULL_S]
+        longest = [s for s in seen if s.pid == pid]
+        life = [s for s in longest if s.at >= longest[0].at + FULL_S]
         if len(life) < SAMPLES_MIN:
             continue
         fifth = len(life) // 5
         for figure in GROWTH_MAX:
             early = min(getattr(s, figure) for s in life[:fifth])
             late = min(getattr(s, figure) for s in life[-fifth:])
-            found.append(Growth(process, figure, early, late, whole[-1].at - whole[0].at))
-    return found
+            results.append(Growth(process, figure, early, late, longest[-1].at - longest[0].at))
+    return results
 
 
 @dataclasses.dataclass(frozen=True)
 class Pace:
-    """Medians of one kind of operation, early and late, in seconds."""
+    """Median latency of one kind of operation, early and late in the run, in seconds."""
 
     kind: str
     early: float
@@ -68,11 +68,11 @@ class Pace:
 
 
 def paces(latencies: Latencies, seconds: float) -> list[Pace]:
-    """Judge every kind that was done both early and late."""
-    found = []
+    """Return the latency trend of every operation kind that ran both early and late."""
+    results = []
     for kind in latencies.kinds():
         early = latencies.between(kind, 0, seconds / 3, 0.5)
         late = latencies.between(kind, seconds * 2 / 3, seconds + 1, 0.5)
         if early is not None and late is not None:
-            found.append(Pace(kind, early, late))
-    return found
+            results.append(Pace(kind, early, late))
+    return results

@@ -1,4 +1,4 @@
-"""Tables by S3, as analysts use them: `analyst.py ADDRESS`, in the environment of `clients.in`.
+"""Uses pandas and DuckDB over S3: `analyst.py ADDRESS`, in the `clients.in` environment.
 
 The bucket `tables` has `sales.csv`. DuckDB goes through s3fs: its own client is an extension that
 it would download.

@@ -1,6 +1,6 @@
 """A real cluster for a test: real processes started by the `cfs` command, real mounts.
 
-Everything goes through the command line an operator has; what a test ends, it started.
+Everything goes through the operator's command line. A test stops only processes that it started.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from tests.system.warm import Warm
 
 FULL = bool(os.environ.get("CFS_FULL_SIZE"))
 LENIENT = 1 if FULL else 5
-"""CI allows five times the bound."""
+"""Factor for time limits: CI allows five times as long as acceptance runs."""
 
 
 def full(size, cut):
-    """Choose a size: the real one for `make acceptance`, a cut one for CI."""
+    """Return the full size under `make acceptance`, and the reduced one in CI."""
     return size if FULL else cut
 
 
 FEW_GROUPS = full(1024, 128)
-"""Placement groups where they are moved: each costs some time."""
+"""Placement group count for tests that move groups, since each move takes time."""
 
 
-def run(*words, check=True, timeout=120, **options):
-    """Run a program; give its completed process with text output."""
-    command = [str(word) for word in words]
+def run(*args, check=True, timeout=120, **options):
+    """Run a program and return its completed process with text output."""
+    command = [str(word) for word in args]
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=timeout, check=False, **options
     )
@@ -43,13 +43,13 @@ def run(*words, check=True, timeout=120, **options):
 
 
 def cfs(*arguments, check=True, timeout=120):
-    """Run the cfs command; give its completed process with text output."""
+    """Run the cfs command and return its completed process with text output."""
     done = _warm().run([str(word) for word in arguments], timeout=timeout)
     return checked(done) if check else done
 
 
 def answer(*arguments, **options):
-    """Do the same with `--json`, and see that the answer has every field it ever had."""
+    """Run the cfs command with `--json` and check that no published field is missing."""
     done = cfs(*arguments, "--json", **options)
     offers.check_answers(offers.command_of(arguments), done.stdout)
     return done
@@ -65,28 +65,28 @@ def checked(done):
 
 
 def let_others_in(*paths):
-    """Open to every user the directories above `paths` that pytest made for itself alone."""
+    """Make pytest's private parent directories of `paths` accessible to all users."""
     temporary = Path(tempfile.gettempdir())
-    for above in {above for path in paths for above in path.parents}:
-        if temporary in above.parents and above.owner() == "root":
-            above.chmod(0o755)
+    for parent in {parent for path in paths for parent in path.parents}:
+        if temporary in parent.parents and parent.owner() == "root":
+            parent.chmod(0o755)
 
 
 def until(condition, *, seconds, what):
-    """Poll until `condition()` holds; its last value."""
+    """Poll until `condition()` is true, and return its value."""
     deadline = time.monotonic() + seconds
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > deadline:
-            said = what() if callable(what) else what
-            raise AssertionError(f"not within {seconds} s: {said}")
+            description = what() if callable(what) else what
+            raise AssertionError(f"not within {seconds} s: {description}")
         time.sleep(0.1)
 
 
 class Cluster:
-    """`cfs up` in a directory of its own; `command` is the program that it is looked after with."""
+    """A `cfs up` cluster in its own directory, managed with the program `command`."""
 
     def __init__(self, state: Path, mount: Path, command=cfs):
         self.state = state
@@ -94,36 +94,36 @@ class Cluster:
         self.cfs = command
         self._mounts: list[Path] = []
 
-    def _answer(self, *words, **options):
-        """Run a command; today's software answers with every field it ever had."""
-        return (answer if self.cfs is cfs else self.cfs)(*words, **options)
+    def _answer(self, *args, **options):
+        """Run a command, checking its JSON fields if the cluster uses the current software."""
+        return (answer if self.cfs is cfs else self.cfs)(*args, **options)
 
     def up(self, *options):
-        """Start what does not run; when that fails, the nodes' last lines are shown too."""
-        words = ("--state", self.state, "--mount", self.mount, "--no-trial", *options)
+        """Start all stopped processes; on failure, attach the ends of the nodes' logs."""
+        args = ("--state", self.state, "--mount", self.mount, "--no-trial", *options)
         try:
-            return self.cfs("up", *words, timeout=300)
+            return self.cfs("up", *args, timeout=300)
         except AssertionError as error:
             error.add_note(self._logs())
             raise
 
     def _logs(self):
-        said = []
+        lines = []
         for log in sorted(self.state.glob("*/log/*.log")):
-            said += [f"\n{log}:", *log.read_text(errors="replace").splitlines()[-8:]]
-        return "\n".join(said)
+            lines += [f"\n{log}:", *log.read_text(errors="replace").splitlines()[-8:]]
+        return "\n".join(lines)
 
     def down(self):
-        """End every process and mount at once; what ends politely is tested where it matters."""
+        """Kill every process and detach every mount; other tests cover graceful shutdown."""
         self.kill_all()
         for mount in (self.mount, *self._mounts):
             while device_of(str(mount)) and not run("umount", "-il", mount, check=False).returncode:
-                pass  # one may lie upon another that is dead
+                pass  # a mount may be stacked on a dead one
 
     def nodes(self, prefix=""):
-        """Names of node directories with that prefix: meta1, storage1, client..."""
-        found = [p.name for p in self.state.iterdir() if (p / "cfs.toml").exists()]
-        return sorted(n for n in found if n.startswith(prefix))
+        """Return the node directory names that start with `prefix`, such as meta1."""
+        names = [p.name for p in self.state.iterdir() if (p / "cfs.toml").exists()]
+        return sorted(n for n in names if n.startswith(prefix))
 
     def pid(self, name):
         with contextlib.suppress(OSError, ValueError, IndexError):
@@ -136,21 +136,21 @@ class Cluster:
         os.kill(pid, number)
 
     def kill_all(self):
-        """kill -9 every process of the cluster at once, and see them gone."""
+        """Send SIGKILL to every process of the cluster and wait for them to exit."""
         for pid in self._processes():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        until(lambda: not self._processes(), seconds=30, what=f"{self.state} is left")
+        until(lambda: not self._processes(), seconds=30, what=f"the processes of {self.state} exit")
 
     def _processes(self):
         """Find our processes by their command lines: a node's own files may be unreadable."""
-        found = []
+        pids = []
         for entry in Path("/proc").iterdir():
             with contextlib.suppress(OSError, ValueError):
-                words = (entry / "cmdline").read_bytes()
-                if b"cfs.cli.main" in words and os.fsencode(self.state) + b"/" in words:
-                    found.append(int(entry.name))
-        return found
+                cmdline = (entry / "cmdline").read_bytes()
+                if b"cfs.cli.main" in cmdline and os.fsencode(self.state) + b"/" in cmdline:
+                    pids.append(int(entry.name))
+        return pids
 
     def status(self):
         return json.loads(self.cfs("status", "--dir", self.state / "admin", "--json").stdout)
@@ -164,7 +164,7 @@ class Cluster:
         }
 
     def settle(self, *, seconds=60):
-        """Wait until every node is in and every replica has applied what is committed."""
+        """Wait until all nodes are in service and all replicas have applied every commit."""
         seen = {}
 
         def settled():
@@ -174,7 +174,7 @@ class Cluster:
         until(settled, seconds=seconds, what=lambda: seen["why"])
 
     def join(self, name, *, directory=None, role="client"):
-        """Make an identity unless it is there; give its directory."""
+        """Join a client to the cluster if necessary, and return its directory."""
         directory = directory or self.state / f"client-{name}"
         if not directory.exists():
             admin = self.state / "admin"
@@ -183,7 +183,7 @@ class Cluster:
         return directory
 
     def second_mount(self, mount, *options, name=None, **identity):
-        """Mount again as a client of its own, called as the mount point unless `name` is given."""
+        """Mount as a separate client, named after the mount point unless `name` is given."""
         mount.mkdir(parents=True, exist_ok=True)
         self._answer("mount", "--dir", self.join(name or mount.name, **identity), *options, mount)
         self._mounts.append(mount)
@@ -191,7 +191,7 @@ class Cluster:
 
     @contextlib.contextmanager
     def mounted(self, mount, *options, **identity):
-        """Mount again for a while, as `second_mount` does."""
+        """Mount as a separate client for the duration of the block."""
         try:
             yield self.second_mount(mount, *options, **identity)
         finally:
@@ -199,7 +199,7 @@ class Cluster:
             run("umount", "-l", mount, check=False)
 
     def rss_anon(self, name):
-        """Anonymous memory of a node's process, bytes."""
+        """Return the anonymous memory of a node's process, in bytes."""
         for line in Path(f"/proc/{self.pid(name)}/status").read_text().splitlines():
             if line.startswith("RssAnon:"):
                 return int(line.split()[1]) * 1024
@@ -207,16 +207,16 @@ class Cluster:
 
 
 def _unsettled(status):
-    """Say what in a status is not as it should be at rest; empty when all is well."""
-    said = [f"{n['name']} is {n['state']}" for n in status["nodes"] if n["state"] != "in"]
+    """Describe why a status is not that of a healthy, idle cluster; empty if it is."""
+    problems = [f"{n['name']} is {n['state']}" for n in status["nodes"] if n["state"] != "in"]
     reached: dict[int, set[int]] = {}
     for node in status["nodes"]:
         for group in (node["heartbeat"] or {"groups": ()})["groups"]:
             name = f"group {group['group']} on {node['name']}"
             if group["applied"] != group["committed"]:
-                said.append(f"{name} applied {group['applied']} of {group['committed']}")
+                problems.append(f"{name} applied {group['applied']} of {group['committed']}")
             reached.setdefault(group["group"], set()).add(group["committed"])
-    said += [f"group {g} is committed to {at}" for g, at in reached.items() if len(at) > 1]
+    problems += [f"group {g} is committed to {at}" for g, at in reached.items() if len(at) > 1]
     if status["health"] != "ok":
-        said.append(f"{status['health']}: {status['problems']}")
-    return "; ".join(said)
+        problems.append(f"{status['health']}: {status['problems']}")
+    return "; ".join(problems)

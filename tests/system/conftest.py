@@ -18,9 +18,9 @@ TOGETHER = (
     "bindings", "locks", "permissions", "posix", "programs", "races", "remount", "two_mounts",
     "workloads", "s3", "signals", "umount", "chattr", "credentials",
 )  # fmt: skip
-"""Modules that leave a cluster as they found it, except for files: they come last and share one.
+"""Modules that change only files, and so run last and share one cluster.
 
-None of them shuts members out or changes the volume's key.
+None of them revokes members or rotates the volume key.
 """
 
 
@@ -28,11 +28,11 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if "tests/system" in str(item.fspath) and REASON:
             item.add_marker(pytest.mark.skip(reason=REASON))
-    items.sort(key=lambda item: _place(item.module.__name__))
+    items.sort(key=lambda item: _position(item.module.__name__))
 
 
-def _place(module):
-    """Give a module's place among those that share a cluster; -1: it is none of them."""
+def _position(module):
+    """Return a module's position among those that share a cluster, or -1."""
     name = module.removeprefix("tests.system.test_")
     return TOGETHER.index(name) if name in TOGETHER else -1
 
@@ -40,59 +40,59 @@ def _place(module):
 @contextlib.contextmanager
 def running(base, *options):
     """Run a cluster of three meta and three storage nodes, mounted, in a directory of its own."""
-    made = Cluster(base / "state", base / "mnt")
+    instance = Cluster(base / "state", base / "mnt")
     try:
-        made.up(*options)
-        yield made
+        instance.up(*options)
+        yield instance
     finally:
-        made.down()
-        if not os.path.ismount(made.mount):
+        instance.down()
+        if not os.path.ismount(instance.mount):
             shutil.rmtree(base, ignore_errors=True)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def memory(tmp_path_factory):
-    """Keep what `cfs up` remembers for its user out of the home of who runs the tests."""
+    """Keep the per-user state of `cfs up` out of the real home directory."""
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("home"))
 
 
 @pytest.fixture(scope="session")
-def everyones(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("cluster"), "--newest-level") as made:
-        yield made
+def shared_cluster(tmp_path_factory):
+    with running(tmp_path_factory.mktemp("cluster"), "--newest-level") as instance:
+        yield instance
 
 
 @pytest.fixture(scope="module")
 def cluster(request, tmp_path_factory):
-    """A cluster for the module: the one that many share, or one that ends with it.
+    """The module's cluster: the shared one, or a private one that ends with the module.
 
-    A module that moves placement groups may say how many there are, `GROUPS`; any may add
-    `OPTIONS` of `cfs up`.
+    A module can set `GROUPS` to the number of placement groups, and `OPTIONS` to further options of
+    `cfs up`.
     """
-    if _place(request.module.__name__) >= 0:
-        shared = request.getfixturevalue("everyones")
+    if _position(request.module.__name__) >= 0:
+        shared = request.getfixturevalue("shared_cluster")
         yield shared
         run("find", shared.mount, "-mindepth", "1", "-delete", timeout=full(1800, 120))
         return
     groups = getattr(request.module, "GROUPS", 1024)
     options = getattr(request.module, "OPTIONS", ())
-    with running(tmp_path_factory.mktemp("cluster"), "--groups", groups, *options) as made:
-        yield made
+    with running(tmp_path_factory.mktemp("cluster"), "--groups", groups, *options) as instance:
+        yield instance
 
 
 @pytest.fixture
 def stopped(cluster):
-    """Stop every metadata node, once the body calls for it."""
+    """Functions that suspend and resume all metadata nodes; teardown resumes them."""
     pids = [cluster.pid(name) for name in cluster.nodes("meta")]
 
     def stop():
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
 
-    def go():
+    def resume():
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
 
-    yield stop, go
-    go()
+    yield stop, resume
+    resume()

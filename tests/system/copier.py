@@ -1,8 +1,8 @@
-"""Copy a tree again and again until told to stop, and note when each file was done.
+"""Copy a tree repeatedly until stopped, and log when each file was finished.
 
 Run as a program: python -m tests.system.copier SOURCE TARGET LOG STOP. Pass n goes to TARGET/n;
 each line of LOG is a monotonic time and a path. It ends after the pass in which STOP appears.
-Every fourth file is synced, so that a pause below is seen above.
+Every fourth file is synced, so that a stall in the cluster is visible in the log.
 """
 
 import os
@@ -35,11 +35,11 @@ def _copy(source, target, lines):
                 continue
             if name in folders:
                 continue
-            with (Path(folder) / name).open("rb") as one, (into / name).open("wb") as other:
-                shutil.copyfileobj(one, other, 1 << 20)
+            with (Path(folder) / name).open("rb") as reader, (into / name).open("wb") as writer:
+                shutil.copyfileobj(reader, writer, 1 << 20)
                 if number % 4 == 0:
-                    other.flush()
-                    os.fsync(other.fileno())
+                    writer.flush()
+                    os.fsync(writer.fileno())
             lines.write(f"{time.monotonic()} {into / name}\n")
 
 

@@ -1,10 +1,11 @@
-"""Random file operations, from one seed, on a file under test and on a local one: equal throughout.
+"""An fsx-style exerciser: applies seeded random operations to a test file and a local one.
 
 Run as a program: python -m tests.system.fsx FILE... LOCAL_FILE SEED STEPS. It prints `equal`, or
-the last operations and where the two differ. Of several FILEs, one file on several mounts, every
-operation takes another by chance. Beside the classic mix (write, read, truncate, append,
-reading and writing through a map) it punches, zeroes, allocates and copies ranges, reopens, syncs,
-and writes through a second descriptor. What a local file system may lack is written there instead.
+the last operations and the first difference. Several FILEs are the same file on different mounts,
+and each operation picks one at random. Besides the classic mix (write, read, truncate, append,
+mapped reads and writes), it punches, zeroes, allocates and copies ranges, reopens, syncs, and
+writes through a second descriptor. Operations that a local file system may lack are emulated there
+with writes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ LENGTHS = (1, 7, 511, 4096, 4097, 20_000, 65_536, 300_000)
 CALLS = {
     "write": 30, "append": 10, "read": 25, "map_read": 6, "map_write": 6, "truncate": 8,
     "cut_and_grow": 3, "punch": 5, "zero": 4, "allocate": 3, "copy": 6, "reopen": 6, "sync": 4,
-    "second_write": 5, "look": 3,
+    "second_write": 5, "compare": 3,
 }  # fmt: skip
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -40,7 +41,7 @@ class DifferError(AssertionError):
 
 
 class Exerciser:
-    """Do the same to both files and compare what comes back."""
+    """Applies the same operations to both files and compares the results."""
 
     def __init__(self, tested: list[Path], local: Path, seed: int):
         self._chance = random.Random(seed)
@@ -58,19 +59,19 @@ class Exerciser:
             self._move()
             getattr(self, f"_{name}")()
         for _ in range(len(self._elsewhere) + 1):
-            self._look()
+            self._compare()
             self._move(0)
         for fd in (*self._files, *(fd for _, fd in self._elsewhere)):
             os.close(fd)
 
-    def _move(self, place=None):
-        """Go on with the file of another mount, the one at `place` or any."""
+    def _move(self, index=None):
+        """Switch to the file on another mount: the one at `index`, or a random one."""
         if not self._elsewhere:
             return
-        if place is None:
-            place = self._chance.randrange(len(self._elsewhere) + 1)
+        if index is None:
+            index = self._chance.randrange(len(self._elsewhere) + 1)
         self._elsewhere.append((self._paths[0], self._files[0]))
-        path, self._files[0] = self._elsewhere.pop(place)
+        path, self._files[0] = self._elsewhere.pop(index)
         self._paths = (path, self._paths[1])
         self.history[-1].append(path.parent.name)
 
@@ -121,11 +122,11 @@ class Exerciser:
         if not self._size:
             return
         at, length = self._span(self._size)
-        found = []
+        contents = []
         for fd in self._files:
             with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as view:
-                found.append(view[at : at + length])
-        self._same(at, *found)
+                contents.append(view[at : at + length])
+        self._same(at, *contents)
 
     def _truncate(self):
         size, _ = self._span(min(self._size * 2 + 2, SIZE_MAX))
@@ -179,7 +180,7 @@ class Exerciser:
         length = min(length, self._size - at, abs(at - to))
         content = os.pread(self._files[1], max(0, length), at)
         done = 0
-        os.fstat(self._files[0])  # Linux copies up to the size it last heard of
+        os.fstat(self._files[0])  # Linux copies only up to its cached file size
         while done < length:
             count = os.copy_file_range(*self._files[:1] * 2, length - done, at + done, to + done)
             assert count > 0, "the source has these bytes"
@@ -189,7 +190,7 @@ class Exerciser:
             self._size = max(self._size, to + done)
 
     def _cut_and_grow(self):
-        """Cut short, then grow: what was there must read as zeroes."""
+        """Truncate and then extend the file; the truncated range must read as zeroes."""
         cut, grown = sorted((self._span(self._size + 1)[0], self._span(self._size + 1)[0]))
         for fd in self._files:
             os.ftruncate(fd, cut)
@@ -204,7 +205,7 @@ class Exerciser:
     def _sync(self):
         os.fsync(self._files[0])
 
-    def _look(self):
+    def _compare(self):
         sizes = [os.fstat(fd).st_size for fd in self._files]
         if sizes != [self._size] * 2:
             raise DifferError(f"sizes {sizes}, expected {self._size}")

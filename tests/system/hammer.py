@@ -21,11 +21,11 @@ from errno import EEXIST, EINVAL, EISDIR, ENODATA, ENOENT, ENOTDIR, ENOTEMPTY, E
 from cfs.fs.meta.shard.led import LINGER_S
 
 FILES = ("a", "b", "c")
-"""Always regular files, directly in the shared directory."""
+"""Names that are always regular files, directly in the shared directory."""
 MIXED = ("d", "e", "d/a", "d/e", "a")
 """Files or directories, whose parents come and go. `a` is only ever made a file."""
 STEADY = "steady"
-"""Replaced by rename and never removed: every call must find it."""
+"""A name that is replaced by rename but never removed, so every call must find it."""
 CALLS_MAX = 200_000
 PATH = {ENOENT, ENOTDIR}
 
@@ -45,7 +45,7 @@ class Hammer:
         self.bystanders = 0
 
     def call(self, label, allowed, function, *arguments):
-        """Make a call and judge its outcome; return its result, or None after an error."""
+        """Make a call and check its errno; return its result, or None after an error."""
         try:
             result = function(*arguments)
         except OSError as error:
@@ -95,7 +95,7 @@ class Hammer:
             self.use(fd, writable=flags != os.O_RDONLY)
 
     def do_path(self):
-        """Hold an inode by O_PATH, perhaps remove its name, and go on using it."""
+        """Hold an inode by O_PATH, perhaps unlink it, and keep using it."""
         name = self.chance.choice(FILES)
         began = time.monotonic()
         fd = self.call("O_PATH", {ENOENT}, os.open, name, os.O_PATH)

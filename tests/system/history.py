@@ -1,12 +1,13 @@
-"""Random histories of one client, the sequential model of them, and what may survive a crash.
+"""Random operation sequences of one client, and a model of the states that may survive a crash.
 
-A history comes from a seed: every operation is valid when those before it are done, so it needs no
-answer. Operations on names and sizes are *ordered*: what survives is those up to some point. Bytes
-of a file are ordered only before later renames, links and sizes of that file, and may be newer.
+A history is generated from a seed. Every operation is valid once its predecessors are done, so
+generation needs no results. Namespace and size operations are *ordered*: a prefix of them survives.
+A file's data is ordered only before later renames, links and truncates of that file, and may be
+newer.
 
 Run as a program: python -m tests.system.history BASE SEED STEPS LOG KILL_AT DELAY_MS PID... It
-works in BASE/a and BASE/b, notes in LOG what it begins and has done, and kills the processes at
-that step, after that delay. It goes on until an operation fails, or all are done.
+works in BASE/a and BASE/b, logs the start and end of each operation in LOG, and kills the processes
+DELAY_MS after step KILL_AT. It continues until an operation fails or all are done.
 """
 
 from __future__ import annotations
@@ -30,17 +31,20 @@ LENGTHS = (10, 300, 5000, 16_000, 17_000, 120_000)
 SIZE_MAX = 400_000
 ENTRIES_MAX = 50
 PAGE_BYTES = 4096
-"""Where a write begins within a page that the kernel does not have, it asks for that page's part by
-itself and then for the rest: a crash may come between."""
+"""The page size at which the kernel may split a write.
+
+A write that starts inside an uncached page is sent as two requests, one for that page and one for
+the rest, and a crash may come between them.
+"""
 ROOTS = ("a", "b")
 
 
 class Model:
-    """The state after some operations: directories of names, files by number."""
+    """The modelled namespace after some operations."""
 
     def __init__(self):
         self.tree = {"": "d0"}
-        """Path to what it leads to: `d…` a directory, `f…` a file, `l…` a symbolic link."""
+        """The node id of each path: `d…` is a directory, `f…` a file, `l…` a symlink."""
         self.modes = {}
         self.targets = {}
         for number, root in enumerate(ROOTS, 1):
@@ -70,10 +74,10 @@ class Model:
             self.modes[node] = arguments[1]
 
     def seen(self):
-        """Give what a walk shows: kind, mode or target, by path."""
-        return {path: self._shown(node) for path, node in self.tree.items() if "/" in path}
+        """Return the kind, and the mode or link target, of every path."""
+        return {path: self._describe(node) for path, node in self.tree.items() if "/" in path}
 
-    def _shown(self, node):
+    def _describe(self, node):
         if node[0] == "l":
             return "link", self.targets[node]
         return ("directory" if node[0] == "d" else "file"), self.modes[node]
@@ -87,24 +91,24 @@ class History:
         self._model = Model()
         self._number = 10
         self.calls = []
-        """(call, node, arguments), in order."""
+        """(call, node, arguments) of each operation, in order."""
         self.touched = []
-        """Nodes that an ordered operation concerns, empty for others."""
+        """The nodes that each ordered operation affects; empty for other operations."""
         self.contents = {}
-        """By file: (index of the operation, the bytes after it)."""
+        """Each file's versions, as (operation index, contents after it)."""
         self.views = [self._model.seen()]
         self.nodes = [dict(self._model.tree)]
-        """What a walk shows, and which node a path leads to, after so many operations."""
+        """The mapping from path to node after each number of operations."""
         while len(self.calls) < steps:
             self._step()
 
     def _step(self):
         names, weights = zip(*CALLS.items(), strict=True)
         call = self._chance.choices(names, weights)[0]
-        made = getattr(self, f"_{call}")()
-        if made is None:
+        step = getattr(self, f"_{call}")()
+        if step is None:
             return
-        node, arguments, touched = made
+        node, arguments, touched = step
         index = len(self.calls)
         if call == "create":
             self.contents[node] = [(index, b"")]
@@ -127,12 +131,12 @@ class History:
     # --- choosing
 
     def _pick(self, kinds, *, roots=False):
-        """Choose a path that leads to one of these kinds."""
+        """Choose an existing path whose type is one of `kinds`."""
         paths = [p for p, n in self._model.tree.items() if n[0] in kinds and ("/" in p or roots)]
         return self._chance.choice([p for p in paths if p] or [None])
 
     def _free(self, limit=12):
-        """Choose a name that is not there."""
+        """Choose a random path; return None if it already exists."""
         path = f"{self._pick('d', roots=True)}/n{self._chance.randrange(limit)}"
         return None if path in self._model.tree else path
 
@@ -168,23 +172,23 @@ class History:
 
     def _write(self):
         data = self._chance.randbytes(self._chance.randint(1, self._chance.choice(LENGTHS)))
-        made = self._on_file(ordered=False)
-        if made is None:
+        step = self._on_file(ordered=False)
+        if step is None:
             return None
-        size = len(self.contents[made[0]][-1][1])
+        size = len(self.contents[step[0]][-1][1])
         if size > SIZE_MAX:
             return None
         append = self._chance.random() < 0.5
         offset = size if append else self._chance.randint(0, size + 1000)
-        return made[0], (*made[1], offset, data), made[2]
+        return step[0], (*step[1], offset, data), step[2]
 
     def _truncate(self):
-        made = self._on_file(ordered=True)
-        if made is None:
+        step = self._on_file(ordered=True)
+        if step is None:
             return None
-        size = len(self.contents[made[0]][-1][1])
+        size = len(self.contents[step[0]][-1][1])
         new = self._chance.choice((0, size // 2, size + 5000))
-        return made[0], (*made[1], new), made[2]
+        return step[0], (*step[1], new), step[2]
 
     def _chmod(self):
         return self._on_file(self._chance.choice((0o600, 0o640, 0o644)), ordered=True)
@@ -225,36 +229,36 @@ class History:
         new = f"{self._pick('d', roots=True)}/n{self._chance.randrange(12)}"
         if old is None or f"{new}/".startswith(f"{old}/") or f"{old}/".startswith(f"{new}/"):
             return None
-        node, there = self._model.tree[old], self._model.tree.get(new)
-        if there is not None and (
-            (node[0] == "d") != (there[0] == "d") or self._model.below(new) or node == there
+        node, existing = self._model.tree[old], self._model.tree.get(new)
+        if existing is not None and (
+            (node[0] == "d") != (existing[0] == "d") or self._model.below(new) or node == existing
         ):
             return None
-        touched = {node, self._parent(old), self._parent(new)} | ({there} if there else set())
+        touched = {node, self._parent(old), self._parent(new)} | ({existing} if existing else set())
         return node, (old, new), touched
 
     # --- checking
 
-    def survived(self, found, begun, done):
-        """Give after how many operations the state `found` may have been left, or say why none.
+    def survived(self, tree, begun, done):
+        """Return (prefix length, "") if a prefix explains the tree, else (None, reason).
 
-        `found`: by path, (kind, mode or target, inode, bytes). `begun` operations were begun,
-        `done` had returned.
+        `tree` maps each path to (kind, mode or target, inode, contents). `begun` operations had
+        started and `done` had returned.
         """
         least = self._least(done)
-        said = []
-        shown = {path: entry[:2] for path, entry in found.items()}
+        mismatches = []
+        observed = {path: entry[:2] for path, entry in tree.items()}
         for count in range(begun, least - 1, -1):
             view = self.views[count]
-            if shown != view:
-                said.append((len(view.items() ^ shown.items()), count, "names or modes"))
+            if observed != view:
+                mismatches.append((len(view.items() ^ observed.items()), count, "names or modes"))
                 continue
-            wrong = self._wrong_contents(found, count, begun, done)
+            wrong = self._wrong_contents(tree, count, begun, done)
             if not wrong:
                 return count, ""
-            said.append((0, count, wrong))
-        _, count, why = min(said, key=lambda s: (s[0], -s[1]))
-        differ = sorted(map(repr, self.views[count].items() ^ shown.items()))
+            mismatches.append((0, count, wrong))
+        _, count, why = min(mismatches, key=lambda s: (s[0], -s[1]))
+        differ = sorted(map(repr, self.views[count].items() ^ observed.items()))
         return None, f"of {least} to {begun}, nearest {count}: {why} {differ[:6]}"
 
     def _least(self, done):
@@ -266,12 +270,12 @@ class History:
                 least = max(least, before[-1] + 1 if before else 0)
         return least
 
-    def _wrong_contents(self, found, count, begun, done):
+    def _wrong_contents(self, tree, count, begun, done):
         inodes = {}
-        for path, entry in found.items():
+        for path, entry in tree.items():
             node = self.nodes[count][path]
             if inodes.setdefault(entry[2], node) != node:
-                return f"{path} is one with another file"
+                return f"{path} shares its inode with a different file"
             if entry[0] == "file" and entry[3] not in self._allowed(node, count, begun, done):
                 versions = [(i, len(c)) for i, c in self.contents[node]]
                 return f"{path} ({node}) has {len(entry[3])} other bytes; versions {versions}"
@@ -303,21 +307,21 @@ def _written(content, offset, data):
 
 
 def walk(base):
-    """Read everything below a directory: what `History.survived` takes."""
-    found = {}
+    """Read everything below a directory, in the form that `History.survived` takes."""
+    tree = {}
     for folder, names, files in os.walk(base, onerror=_fail):
         for name in (*names, *files):
             path = Path(folder) / name
             entry = path.lstat()
             key = str(path.relative_to(base))
             if stat.S_ISLNK(entry.st_mode):
-                found[key] = "link", str(path.readlink()), entry.st_ino, b""
+                tree[key] = "link", str(path.readlink()), entry.st_ino, b""
             elif stat.S_ISDIR(entry.st_mode):
-                found[key] = "directory", stat.S_IMODE(entry.st_mode), entry.st_ino, b""
+                tree[key] = "directory", stat.S_IMODE(entry.st_mode), entry.st_ino, b""
             else:
                 content = path.read_bytes()
-                found[key] = "file", stat.S_IMODE(entry.st_mode), entry.st_ino, content
-    return {path: entry for path, entry in found.items() if path not in ROOTS}
+                tree[key] = "file", stat.S_IMODE(entry.st_mode), entry.st_ino, content
+    return {path: entry for path, entry in tree.items() if path not in ROOTS}
 
 
 def _fail(error):
@@ -325,9 +329,9 @@ def _fail(error):
 
 
 def noted(log):
-    """Give how many operations a program's log says were begun and done."""
-    words = log.read_text().split()
-    return words.count("begin"), words.count("done")
+    """Return how many operations a log records as started and as finished."""
+    args = log.read_text().split()
+    return args.count("begin"), args.count("done")
 
 
 def perform(base, call, arguments):

@@ -1,4 +1,4 @@
-"""Speaks to a cluster as whoever lives in a directory: messages that no command would send."""
+"""Sends raw RPCs to a test cluster with a node directory's identity, bypassing the CLI."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ CALL_S = 10
 
 
 class Member:
-    """One identity of the cluster; `recalls` are those that leaders have sent it."""
+    """An RPC client with one member's identity; `recalls` lists the recalls it received."""
 
     def __init__(self, directory):
         self.recalls = []
         self.answers = True
-        """Whether it gives back what it is asked for."""
+        """Whether this member responds to lease recalls."""
         self.process = Process(directory, handlers={"client.recall": self.on_recall})
         self.router = Router(self.process.pool, self.process.view, Limits())
         self.session = 0
@@ -34,7 +34,7 @@ class Member:
         return Empty()
 
     def node(self, name):
-        """Give a node's number."""
+        """Return the id of the node called `name`."""
         return next(n.node_id for n in self.process.view.map.nodes if n.name == name)
 
     async def call(self, node, method, request, payload=b"", *, timeout_s=CALL_S):
@@ -45,28 +45,28 @@ class Member:
         return await self.process.leader.ask(method, request)
 
     async def shard(self, shard, method, request, *, timeout_s=CALL_S):
-        """Ask the leader of a shard."""
+        """Send an RPC to the leader of a shard."""
         deadline = trio.current_time() + timeout_s
         return await self.router.ask(group_of(shard), method, request, deadline=deadline)
 
     async def mutate(self, shard, *ops, first_seq=1):
-        """Send operations under this member's session; give the reply."""
+        """Send operations in this member's session and return the reply."""
         session = await self.begin(shard)
         request = meta.Mutate(shard=shard, session=session, first_seq=first_seq, acked=1, ops=ops)
         return await self.shard(shard, "meta.mutate", request)
 
     async def begin(self, shard=0):
-        """Have a session of one's own, open in a shard."""
+        """Create this member's session if necessary and open it in a shard."""
         if not self.session:
-            asked = root.NewSession(client=self.process.member.name)
-            self.session = (await self.root("root.session", asked)).session
+            request = root.NewSession(client=self.process.member.name)
+            self.session = (await self.root("root.session", request)).session
         await self.shard(shard, "meta.session", meta.OpenSession(shard=shard, session=self.session))
         return self.session
 
 
 @contextlib.asynccontextmanager
 async def speaking(directory):
-    """Give a `Member` whose connections end with the block."""
+    """Yield a `Member` whose connections are closed after the block."""
     member = Member(directory)
     async with trio.open_nursery() as nursery:
         await nursery.start(member.process.pool.run)
@@ -75,12 +75,12 @@ async def speaking(directory):
         nursery.cancel_scope.cancel()
 
 
-def speak(story, *directories):
-    """Run an async story with one `Member` for each directory; give what it returns."""
+def speak(scenario, *directories):
+    """Run an async function with one `Member` per directory, and return its result."""
 
     async def main():
         async with contextlib.AsyncExitStack() as stack:
             members = [await stack.enter_async_context(speaking(d)) for d in directories]
-            return await story(*members)
+            return await scenario(*members)
 
     return trio.run(main)

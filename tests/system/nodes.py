@@ -1,4 +1,4 @@
-"""What tests do to single nodes of a cluster: settings, restarts, what lies on their disks."""
+"""Test helpers for individual nodes: configuration, restarts and disk contents."""
 
 import os
 import random
@@ -12,7 +12,7 @@ from tests.system.cluster import LENIENT, cfs, full, until
 
 
 def configure(cluster, name, section, **values):
-    """Set keys of a section in a node's cfs.toml; a restart makes them count."""
+    """Set keys in a section of a node's cfs.toml; they take effect after a restart."""
     path = cluster.state / name / "cfs.toml"
     lines = "".join(f"{key} = {value}\n" for key, value in values.items())
     text = path.read_text()
@@ -21,7 +21,7 @@ def configure(cluster, name, section, **values):
 
 
 def pack_soon(cluster):
-    """Have small files packed after a second instead of twenty; restarts the metadata nodes."""
+    """Restart the metadata nodes so that they pack small files after 1 s instead of 20."""
     metas = cluster.nodes("meta")
     for name in metas:
         configure(cluster, name, "meta", pack_after_s=1)
@@ -30,7 +30,7 @@ def pack_soon(cluster):
 
 
 def stop(cluster, *names):
-    """End nodes politely, and see them gone."""
+    """Stop nodes with SIGTERM and wait for them to exit."""
     for name in names:
         cluster.kill(name, signal.SIGTERM)
     for name in names:
@@ -38,7 +38,7 @@ def stop(cluster, *names):
 
 
 def runs(cluster, name):
-    """Tell whether a node's process runs."""
+    """Return whether a node's process is running."""
     pid = cluster.pid(name)
     try:
         return bool(pid) and b"cfs" in Path(f"/proc/{pid}/cmdline").read_bytes()
@@ -47,7 +47,7 @@ def runs(cluster, name):
 
 
 def remount(cluster):
-    """Unmount and mount again: no cache of client or kernel outlives that."""
+    """Unmount and mount again, which drops the client's and the kernel's caches."""
     cfs("umount", cluster.mount)
     cluster.up()
 
@@ -58,13 +58,13 @@ def volumes(cluster, name):
 
 
 def allocated(cluster):
-    """Bytes of blocks that all volume logs occupy."""
+    """Return the disk space that all volume logs occupy, in bytes."""
     paths = [p for name in cluster.nodes("storage") for p in volumes(cluster, name)]
     return sum(path.stat().st_blocks * 512 for path in paths)
 
 
 def flip(path, *, every, seed):
-    """Change about one byte in `every` of the data of a file; give how many."""
+    """Corrupt about one in `every` data bytes of a file, and return the count."""
     chance = random.Random(seed)
     count = 0
     with path.open("r+b", buffering=0) as file:
@@ -91,7 +91,7 @@ def _data_ranges(descriptor):
 
 
 def find_bytes(directory, needles):
-    """Give which of the needles occur in which file below a directory, names included."""
+    """Search the names and contents of files below a directory; return (path, match) pairs."""
     pattern = re.compile(b"|".join(re.escape(n) for n in needles))
     files = sorted(p for p in directory.rglob("*") if p.is_file())
     matches = ((p, pattern.search(os.fsencode(p.name) + b"\n" + p.read_bytes())) for p in files)
@@ -105,22 +105,22 @@ def storage_status(status, name):
 
 
 def settle(cluster, logical=0):
-    """Wait until `logical` bytes are known and no small file is left in the metadata store.
+    """Wait until the cluster counts `logical` bytes and all inline files are packed.
 
-    What this mount wrote is brought to the servers first. Gives the status' bytes.
+    The mount is synced first. Returns the byte totals of the status.
     """
     cfs("sync", cluster.mount)
-    time.sleep(TOTALS_AGE_S)  # what the status shows may be older than what was just written
+    time.sleep(TOTALS_AGE_S)  # the status totals may lag behind recent writes
 
     def settled():
-        found = cluster.status()["bytes"]
-        return found if not found["inline"] and found["logical"] >= logical else None
+        totals = cluster.status()["bytes"]
+        return totals if not totals["inline"] and totals["logical"] >= logical else None
 
     return until(settled, seconds=full(120, 30) * LENIENT, what="small files get into segments")
 
 
 def write_tree(root, *, seed, small, medium, large_bytes):
-    """Make a tree of small, medium and one large file; give what is in it, by relative path."""
+    """Write small and medium files and a large one; return the contents by relative path."""
     chance = random.Random(seed)
     tree = {}
     for number in range(small):
@@ -145,6 +145,6 @@ def copy_tree(tree, root):
 
 
 def assert_same(tree, root):
-    """Every file below `root` has exactly its content."""
+    """Assert that the files below `root` have the contents given in `tree`."""
     wrong = [name for name, content in tree.items() if (root / name).read_bytes() != content]
     assert not wrong

@@ -1,7 +1,7 @@
-"""One of two that work on the same names at the same time, each on a mount of its own.
+"""One of two processes that race on the same paths from different mounts.
 
 Run as a program: python -m tests.system.racer append|create|chaos MOUNT NUMBER SIZE. Errors that a
-race explains (it is there already, it is gone) are part of the game; any other ends it.
+race explains, such as EEXIST and ENOENT, are expected; any other is fatal.
 """
 
 import os
@@ -26,7 +26,7 @@ def append(mount, number, size):
 
 
 def create(mount, number, size):
-    """Print the names won."""
+    """Race to create files exclusively, and print the names that this process won."""
     folder = mount / "exclusive"
     folder.mkdir(exist_ok=True)
     for index in range(size):
@@ -46,57 +46,57 @@ def chaos(mount, number, size):
     done = 0
     while time.monotonic() < ends:
         done += 1
-        one, other = (folder / f"n{chance.randrange(NAMES)}" for _ in range(2))
+        path, other = (folder / f"n{chance.randrange(NAMES)}" for _ in range(2))
         try:
-            _act(chance, one, other, number)
+            _act(chance, path, other, number)
         except COLLISIONS:
             continue
         except OSError as error:
-            # into itself, over a directory with entries
+            # for example, a rename into itself or over a non-empty directory
             if error.errno not in {22, NOT_EMPTY, 16, 1, 40}:
                 raise
     print(done)
 
 
-def _act(chance, one, other, number):
+def _act(chance, path, other, number):
     match chance.randrange(10):
         case 0 | 1:
-            one.write_bytes(b"%d" % number * chance.randrange(40_000))
+            path.write_bytes(b"%d" % number * chance.randrange(40_000))
         case 2:
-            one.unlink()
+            path.unlink()
         case 3 | 4:
-            one.rename(other)
+            path.rename(other)
         case 5:
-            os.link(one, other)
+            os.link(path, other)
         case 6:
-            one.mkdir()
-            (one / "inside").touch()
+            path.mkdir()
+            (path / "inside").touch()
         case 7:
-            one.rmdir()
+            path.rmdir()
         case 8:
-            (one / "inside").rename(other)
+            (path / "inside").rename(other)
         case 9:
-            one.chmod(chance.choice((0o600, 0o755)))
+            path.chmod(chance.choice((0o600, 0o755)))
 
 
 def attributes(path):
-    """What both mounts must say of a file; the device number is each mount's own."""
-    found = path.lstat()
+    """Return the attributes that must match on both mounts; st_dev differs per mount."""
+    info = path.lstat()
     return (
-        found.st_mode, found.st_ino, found.st_nlink, found.st_uid, found.st_gid, found.st_size,
-        found.st_mtime_ns, found.st_ctime_ns,
+        info.st_mode, info.st_ino, info.st_nlink, info.st_uid, info.st_gid, info.st_size,
+        info.st_mtime_ns, info.st_ctime_ns,
     )  # fmt: skip
 
 
 def tree(folder):
-    """Everything below, with attributes and contents."""
-    found = {}
+    """Return the attributes and contents of everything below a directory."""
+    entries = {}
     for path in sorted(folder.rglob("*")):
         status = path.lstat()
         content = path.read_bytes() if path.is_file() else sorted(p.name for p in path.iterdir())
         assert path.is_dir() or len(content) == status.st_size
-        found[str(path.relative_to(folder))] = (attributes(path), content)
-    return found
+        entries[str(path.relative_to(folder))] = (attributes(path), content)
+    return entries
 
 
 def main():

@@ -11,7 +11,7 @@ from tests.system.cluster import run
 BLOCK = 4096
 OWNERS = (0, 51001, 51002)
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
-NOBODY = 0xFFFFFFFF
+UNDEFINED_ID = 0xFFFFFFFF
 
 
 def grow(top, chance, count):
@@ -52,7 +52,7 @@ def _create(path, kind, chance):
 
 
 def decorate(path, chance):
-    """Give an entry a random owner, mode, ACLs, extended attributes and times."""
+    """Set a random owner, mode, ACLs, extended attributes and times on an entry."""
     mode = path.lstat().st_mode
     os.lchown(path, chance.choice(OWNERS), chance.choice(OWNERS))
     if chance.random() < 0.3:
@@ -70,8 +70,17 @@ def decorate(path, chance):
 
 def _acl(chance):
     """Encode an ACL with a named user and a named group, as the kernel takes it."""
-    entries = ((1, NOBODY), (2, 51003), (4, NOBODY), (8, 51004), (16, NOBODY), (32, NOBODY))
-    packed = (struct.pack("<HHI", tag, chance.randrange(8), who) for tag, who in entries)
+    entries = (
+        (1, UNDEFINED_ID),
+        (2, 51003),
+        (4, UNDEFINED_ID),
+        (8, 51004),
+        (16, UNDEFINED_ID),
+        (32, UNDEFINED_ID),
+    )
+    packed = (
+        struct.pack("<HHI", tag, chance.randrange(8), qualifier) for tag, qualifier in entries
+    )
     return struct.pack("<I", 2) + b"".join(packed)
 
 
@@ -86,19 +95,19 @@ def damage(top, chance, count):
         directories = [p for p in paths if stat.S_ISDIR(p.lstat().st_mode)]
         new = chance.choice([top, *(d for d in directories if not d.is_relative_to(path))])
         new /= f"new{number}"
-        what = chance.choice(("remove", "retype", "move", "decorate", "write", "link", "create"))
-        if what in {"remove", "retype"}:
+        action = chance.choice(("remove", "retype", "move", "decorate", "write", "link", "create"))
+        if action in {"remove", "retype"}:
             (shutil.rmtree if stat.S_ISDIR(mode) else os.unlink)(path)
-            if what == "retype":
+            if action == "retype":
                 (path.touch if stat.S_ISDIR(mode) else path.mkdir)()
-        elif what == "move":
+        elif action == "move":
             path.rename(new)
-        elif what == "write" and stat.S_ISREG(mode):
+        elif action == "write" and stat.S_ISREG(mode):
             with path.open("r+b") as file:
                 os.pwrite(file.fileno(), chance.randbytes(9000), chance.randrange(40_000))
-        elif what == "link" and not stat.S_ISDIR(mode):
+        elif action == "link" and not stat.S_ISDIR(mode):
             os.link(path, new, follow_symlinks=False)
-        elif what == "create":
+        elif action == "create":
             _create(new, "f", chance)
         else:
             decorate(path, chance)
@@ -109,24 +118,24 @@ def describe(top, *, directory_times=True):
     run("sync", "--file-system", top)
     seen, first_names = {}, {}
     for path in (top, *sorted(top.rglob("*"))):
-        found, inside = path.lstat(), str(path.relative_to(top))
+        info, inside = path.lstat(), str(path.relative_to(top))
         names = os.listxattr(path, follow_symlinks=False)
-        timed = directory_times or not stat.S_ISDIR(found.st_mode)
+        timed = directory_times or not stat.S_ISDIR(info.st_mode)
         seen[inside] = {
-            "mode": oct(found.st_mode), "owner": (found.st_uid, found.st_gid),
-            "size": found.st_size, "links": found.st_nlink, "device": found.st_rdev,
-            "mtime": found.st_mtime_ns if timed else None,
+            "mode": oct(info.st_mode), "owner": (info.st_uid, info.st_gid),
+            "size": info.st_size, "links": info.st_nlink, "device": info.st_rdev,
+            "mtime": info.st_mtime_ns if timed else None,
             "xattrs": {name: os.getxattr(path, name, follow_symlinks=False) for name in names},
-            "first name": first_names.setdefault(found.st_ino, inside),
-            "content": _content(path, found),
+            "first name": first_names.setdefault(info.st_ino, inside),
+            "content": _content(path, info),
         }  # fmt: skip
     return seen
 
 
-def _content(path, found):
-    if not stat.S_ISREG(found.st_mode):
-        return os.readlink(path) if stat.S_ISLNK(found.st_mode) else None  # noqa: PTH115
+def _content(path, info):
+    if not stat.S_ISREG(info.st_mode):
+        return os.readlink(path) if stat.S_ISLNK(info.st_mode) else None  # noqa: PTH115
     with path.open("rb", buffering=0) as file:
         digest = hashlib.sha256(file.read()).hexdigest()
-        offsets = range(0, found.st_size, BLOCK)
+        offsets = range(0, info.st_size, BLOCK)
         return digest, [at for at in offsets if os.lseek(file.fileno(), at, os.SEEK_HOLE) != at]

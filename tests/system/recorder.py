@@ -1,9 +1,9 @@
-"""Write files, sync them, and only then record on another disk what must survive a crash.
+"""Write and sync files, then log on another disk which contents must survive a crash.
 
-Run as a program: python -m tests.system.recorder DIRECTORY LOG SEED. It goes on until an
-operation fails, as it will when the cluster is killed. A line of LOG says `begin PATH` before a
-file is touched and `done PATH SIZE SHA256` after it was synced: what was `done` and not begun again
-must be there, exactly; what was begun again must still start with it, or have been replaced.
+Run as a program: python -m tests.system.recorder DIRECTORY LOG SEED. It runs until an operation
+fails, as one will when the cluster is killed. LOG gets `begin PATH` before a file is changed and
+`done PATH SIZE SHA256` after it is synced. A file whose last line is `done` must have exactly those
+contents. A file that was begun again must still start with them, or have been replaced.
 """
 
 import hashlib
@@ -31,13 +31,13 @@ def main():
         path = folder / f"{number}-{kind}"
         if kind in {"appended", "replaced"} and contents:
             path = chance.choice(list(contents)[-30:])
-        _say(lines, f"begin {path.relative_to(directory)}")
+        _log(lines, f"begin {path.relative_to(directory)}")
         if kind == "appended":
             content = contents.get(path, b"") + content
         _store(path, content, kind, contents.get(path, b""))
         contents[path] = content
         digest = hashlib.sha256(content).hexdigest()
-        _say(lines, f"done {path.relative_to(directory)} {len(content)} {digest}")
+        _log(lines, f"done {path.relative_to(directory)} {len(content)} {digest}")
 
 
 def _store(path, content, kind, before):
@@ -63,12 +63,12 @@ def _store(path, content, kind, before):
             os.close(folder)
 
 
-def _say(lines, text):
+def _log(lines, text):
     os.write(lines, f"{text}\n".encode())
 
 
 def check(directory, log):
-    """Compare what a recorder promised with what is there; give the count of files."""
+    """Verify the files against a recorder's log, and return their number."""
     promised: dict[str, tuple[int, str]] = {}
     begun = set()
     for line in log.read_text().splitlines():
@@ -84,7 +84,7 @@ def check(directory, log):
             assert "-" in path
             if hashlib.sha256(content[:size]).hexdigest() == digest:
                 continue
-            # it was being replaced: whole and new, which nothing recorded
+            # the file was being replaced, and its new contents were not logged yet
             assert content, f"{path} was being changed and is empty"
             continue
         assert len(content) == size, f"{path} has {len(content)} bytes, {size} were synced"
@@ -93,7 +93,7 @@ def check(directory, log):
 
 
 def read_all(directory):
-    """Read every file below; any error is raised. Gives the count of files."""
+    """Read every file below a directory, raising any error; return the file count."""
     count = 0
 
     def failed(error):

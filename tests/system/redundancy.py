@@ -1,4 +1,4 @@
-"""What tests of repair and rebalance do as an operator would, and the load that runs meanwhile."""
+"""Operator actions and background load for the repair and rebalance tests."""
 
 import contextlib
 import hashlib
@@ -14,20 +14,20 @@ from tests.system.cluster import cfs, until
 from tests.system.nodes import runs
 
 
-def admin(cluster, *words, **options):
+def admin(cluster, *args, **options):
     """Run `cfs admin ...` as the administrator."""
-    return cfs("admin", *words, "--dir", cluster.state / "admin", **options)
+    return cfs("admin", *args, "--dir", cluster.state / "admin", **options)
 
 
 def jobs(cluster, kind=""):
-    """Every job, oldest first; no answer (a leader is being elected) counts as none."""
+    """Return the jobs, oldest first; empty if the query fails, as during an election."""
     done = admin(cluster, "jobs", "--json", "--all", check=False)
-    found = json.loads(done.stdout) if done.returncode == 0 else []
-    return [j for j in found if kind in ("", j["kind"])]
+    rows = json.loads(done.stdout) if done.returncode == 0 else []
+    return [j for j in rows if kind in ("", j["kind"])]
 
 
 def nodes(cluster):
-    """What `cfs admin node list` says, by name."""
+    """Return the rows of `cfs admin node list`, by node name."""
     return {n["name"]: n for n in json.loads(admin(cluster, "node", "list", "--json").stdout)}
 
 
@@ -38,17 +38,17 @@ def state_of(cluster, name):
 
 
 def start(cluster, name):
-    """Start one node that was ended, and wait until its process is there."""
+    """Start a stopped node and wait for its process to appear."""
     directory = cluster.state / name
     role = name.rstrip("0123456789")
-    words = [sys.executable, "-m", "cfs.cli.main", "serve", role, "--dir", str(directory)]
+    args = [sys.executable, "-m", "cfs.cli.main", "serve", role, "--dir", str(directory)]
     with (directory / "log" / "output.log").open("ab") as log:
-        subprocess.Popen(words, stdout=log, stderr=log, start_new_session=True)
+        subprocess.Popen(args, stdout=log, stderr=log, start_new_session=True)
     until(lambda: runs(cluster, name), seconds=180, what=f"{name} runs")
 
 
 def add(cluster, name, *, role="storage", domain="", wait=True):
-    """Let a node join, and start it."""
+    """Add a node to the cluster and start it."""
     directory = cluster.state / name
     admin(cluster, "node", "add", name, "--role", role, "--node-dir", directory,
           "--port", free_port(), "--log-file", "log/node.log", "--domain", domain)  # fmt: skip
@@ -59,7 +59,7 @@ def add(cluster, name, *, role="storage", domain="", wait=True):
 
 
 class Load(threading.Thread):
-    """Writes files, overwrites and deletes some, until it is stopped; knows what must be there."""
+    """A thread that writes, overwrites and deletes files, and tracks their digests."""
 
     def __init__(self, root, *, seed, pause_s=0.05):
         super().__init__(daemon=True)
@@ -74,11 +74,11 @@ class Load(threading.Thread):
         try:
             self.root.mkdir(exist_ok=True)
             while not self._ended.wait(self._pause_s):
-                self._one()
-        except Exception as error:  # noqa: BLE001 - told by `end`
+                self._step()
+        except Exception as error:  # noqa: BLE001 - reported by `end`
             self.error = error
 
-    def _one(self):
+    def _step(self):
         chance = self._chance
         name = f"f{chance.randrange(200)}"
         path = self.root / name
@@ -95,14 +95,14 @@ class Load(threading.Thread):
         self.digests[name] = hashlib.sha256(content).hexdigest()
 
     def end(self):
-        """Stop, and fail if an operation failed."""
+        """Stop the load, and fail if one of its operations failed."""
         self._ended.set()
         self.join(120)
         assert not self.is_alive(), "an operation of the load hangs"
         assert self.error is None, f"the load failed: {self.error!r}"
 
     def verify(self):
-        """Hash every file again."""
+        """Check every file against its recorded digest."""
         assert sorted(p.name for p in self.root.iterdir()) == sorted(self.digests)
         wrong = [n for n, d in self.digests.items() if digest_of(self.root / n) != d]
         assert not wrong

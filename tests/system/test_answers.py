@@ -1,4 +1,4 @@
-"""What commands answer to programs, with `--json`: the fields that were ever promised are there."""
+"""Every field ever published in a command's `--json` output is still present."""
 
 import json
 import os
@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.contract import offers
 from tests.system.cluster import cfs
 
-BEGIN = """
+SETUP = """
 trash keep 1h
 snapshot create answers MOUNT/tree
 snapshot schedule MOUNT/tree --keep hourly=1
@@ -19,7 +19,7 @@ s3 bucket create answers --user 65534
 
 sync MOUNT/tree
 """
-STORY = """
+SCRIPT = """
 quota set --user 65534 --inodes 1M
 snapshot restore answers MOUNT/tree/below
 clone MOUNT/tree MOUNT/clone
@@ -86,9 +86,9 @@ admin job cancel JOB
 admin jobs --all
 admin upgrade finish
 """
-"""Lines to type; those of a part at the same time.
+"""Command lines to run; those in one paragraph run concurrently.
 
-ACCESS, JOB and TOKEN are the last that were told.
+ACCESS, JOB and TOKEN stand for the most recently returned values.
 """
 ELSEWHERE = {
     "cfs admin node drain", "cfs admin node remove", "cfs admin restore", "cfs cluster rotate-ca",
@@ -97,49 +97,49 @@ ELSEWHERE = {
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
 }  # fmt: skip
-"""Commands whose own tests look at what they answer."""
+"""Commands whose JSON output is checked by their own tests."""
 
 
-class Typist:
-    """Types the lines, and keeps what each command said."""
+class CommandRunner:
+    """Runs command lines and records each command's output."""
 
     def __init__(self, cluster, beside):
-        self.said = {name: [] for name in offers.answering() | ELSEWHERE}
+        self.outputs = {name: [] for name in offers.answering() | ELSEWHERE}
         self._admin = ("--dir", cluster.state / "admin")
         self._names = {"MOUNT": cluster.mount, "STATE": cluster.state, "BESIDE": beside}
 
     def type(self, line):
         name = offers.command_of(line.split())
-        for word, meant in self._names.items():
-            line = line.replace(word, str(meant))
+        for word, value in self._names.items():
+            line = line.replace(word, str(value))
         admin = () if "--dir" in line or name == "cfs key combine" else self._admin
-        said = cfs(*line.split(), "--json", *admin).stdout
-        self.said.setdefault(name, []).append(said)
+        output = cfs(*line.split(), "--json", *admin).stdout
+        self.outputs.setdefault(name, []).append(output)
         if name == "cfs node token":
-            self._names["TOKEN"] = json.loads(said)["token"]
+            self._names["TOKEN"] = json.loads(output)["token"]
         if name == "cfs s3 key create":
-            self._names["ACCESS"] = json.loads(said)["access"]
+            self._names["ACCESS"] = json.loads(output)["access"]
         if "--detach" in line:
-            self._names["JOB"] = json.loads(said)["id"]
+            self._names["JOB"] = json.loads(output)["id"]
 
-    def type_all(self, story):
-        for part in story.strip().split("\n\n"):
+    def run_all(self, script):
+        for part in script.strip().split("\n\n"):
             with ThreadPoolExecutor(8) as pool:
                 list(pool.map(self.type, part.split("\n")))
 
 
-def test_programs_are_told_what_they_were_before(cluster, tmp_path):
-    typist = Typist(cluster, tmp_path)
+def test_json_output_keeps_all_published_fields(cluster, tmp_path):
+    runner = CommandRunner(cluster, tmp_path)
     tree = cluster.mount / "tree"
     (tree / "below").mkdir(parents=True)
     (tree / "large").write_bytes(os.urandom(200_000))
     for name in ("one", "two", "three"):
         (tree / name).write_text(name)
-    typist.type_all(BEGIN)
+    runner.run_all(SETUP)
     for name in ("one", "two", "three"):
         (tree / name).unlink()
-    typist.type_all(STORY)
-    for name, said in typist.said.items():
-        if said:
-            offers.check_answers(name, *said)
-    assert {name for name, said in typist.said.items() if not said} == ELSEWHERE
+    runner.run_all(SCRIPT)
+    for name, output in runner.outputs.items():
+        if output:
+            offers.check_answers(name, *output)
+    assert {name for name, output in runner.outputs.items() if not output} == ELSEWHERE

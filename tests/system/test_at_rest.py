@@ -1,4 +1,4 @@
-"""What lies on the disks: nothing plain, nothing twice, nothing for ever, nothing wrong."""
+"""Data at rest is encrypted, deduplicated, reclaimed after deletion, and verified on read."""
 
 import shutil
 import threading
@@ -22,7 +22,7 @@ from tests.system.nodes import (
     write_tree,
 )
 
-MARK = b"a passage that nobody else would ever write: wexlibrund"
+MARK = b"a passage that no other test will ever write: wexlibrund"
 NAME = "unmistakable-quendelforst"
 VICTIM = "storage1"
 
@@ -37,29 +37,29 @@ def cluster(cluster: Cluster):
 @pytest.fixture(scope="module")
 def tree(cluster):
     """A tree on the mount, all of it in segments."""
-    made = write_tree(
+    contents = write_tree(
         cluster.mount / "tree", seed=1, small=full(4000, 250), medium=full(200, 20),
         large_bytes=full(256 << 20, 12 << 20),
     )  # fmt: skip
     settle(cluster)
-    return made
+    return contents
 
 
-def test_figures_are_what_the_disks_hold(cluster, tree):
+def test_space_statistics_match_disk_usage(cluster, tree):
     logical = sum(map(len, tree.values()))
 
     def agree():
-        found = cluster.status()["bytes"]
-        return found if abs(found["allocated"] - allocated(cluster)) < 1 << 16 else None
+        totals = cluster.status()["bytes"]
+        return totals if abs(totals["allocated"] - allocated(cluster)) < 1 << 16 else None
 
-    found = until(agree, seconds=20, what="the heartbeats show what is stored")
-    assert found["logical"] == logical
-    assert 0.9 * logical < found["deduplicated"] <= logical
-    assert found["compressed"] < found["deduplicated"]
-    assert abs(found["stored"] - allocated(cluster)) < 0.05 * allocated(cluster)
-    assert 1.4 * found["compressed"] < found["stored"] < 1.7 * found["compressed"]
-    for apart in ("meta_logs", "meta_state", "store_indexes"):
-        assert found[apart] > 0, apart
+    totals = until(agree, seconds=20, what="the heartbeats show what is stored")
+    assert totals["logical"] == logical
+    assert 0.9 * logical < totals["deduplicated"] <= logical
+    assert totals["compressed"] < totals["deduplicated"]
+    assert abs(totals["stored"] - allocated(cluster)) < 0.05 * allocated(cluster)
+    assert 1.4 * totals["compressed"] < totals["stored"] < 1.7 * totals["compressed"]
+    for category in ("meta_logs", "meta_state", "store_indexes"):
+        assert totals[category] > 0, category
 
 
 def test_the_same_tree_again_takes_no_space(cluster, tree):
@@ -72,7 +72,7 @@ def test_the_same_tree_again_takes_no_space(cluster, tree):
     assert_same(tree, cluster.mount / "again")
 
 
-def test_nothing_plain_lies_on_a_storage_node(cluster, tree):
+def test_storage_nodes_hold_no_plaintext(cluster, tree):
     folder = cluster.mount / f"folder-{NAME}"
     folder.mkdir()
     (folder / f"{NAME}.txt").write_bytes(MARK)
@@ -80,7 +80,7 @@ def test_nothing_plain_lies_on_a_storage_node(cluster, tree):
     needles = [MARK, MARK[:24], NAME.encode(), b"small-1", b"medium-1"]
     contents = [c for c in tree.values() if len(c) > 64]
     needles += [c[len(c) // 2 :][:16] for c in contents[:: len(contents) // 12]]
-    assert find_bytes(folder, [MARK])  # so it would be found
+    assert find_bytes(folder, [MARK])  # proves that the search works
     settle(cluster)
     for name in cluster.nodes("storage"):
         assert find_bytes(cluster.state / name, [b"CFSr"]), "the search reaches the volume logs"
@@ -121,7 +121,7 @@ def test_damaged_volume_logs_never_give_a_wrong_byte(cluster, tree):
     assert runs(cluster, VICTIM)
 
 
-def test_deleted_trees_give_their_space_back_while_others_write(cluster, tree):
+def test_space_of_deleted_trees_is_reclaimed_during_other_writes(cluster, tree):
     names = sorted(p.name for p in cluster.mount.iterdir())
     done = threading.Event()
     written = {}

@@ -1,4 +1,4 @@
-"""Total loss of the metadata nodes, loss of a majority: what is brought back, what is said."""
+"""Recovery from the loss of all metadata nodes, or of a majority of them."""
 
 import shutil
 import subprocess
@@ -12,13 +12,13 @@ from tests.system.test_scrub import findings, scrub
 
 
 def back_up(cluster, dest, *options):
-    """Back up; give the line that says what was written."""
-    said = cfs("admin", "backup", dest, *options, "--dir", cluster.state / "admin").stdout
-    return said.splitlines()[0]
+    """Run a metadata backup and return its summary line."""
+    output = cfs("admin", "backup", dest, *options, "--dir", cluster.state / "admin").stdout
+    return output.splitlines()[0]
 
 
 def new_pieces(line):
-    """How many pieces a backup added."""
+    """Parse the number of new pieces from a backup's summary line."""
     return int(line.split(" of them new")[0].split()[-1])
 
 
@@ -39,7 +39,7 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     cluster.settle(seconds=20 * LENIENT)
     second = back_up(cluster, tmp_path / "bk")
     assert new_pieces(second) <= new_pieces(first)
-    # of a dozen: the root group's, and those of shards that were still tidying up by themselves
+    # out of a dozen: the root group's, and those of shards still doing background cleanup
     assert new_pieces(back_up(cluster, tmp_path / "bk")) <= 4
     # every segment is written again, and the old ones are freed, as compaction does with some
     admin(cluster, "profile", "set", "1+2", timeout=120)
@@ -64,7 +64,7 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     assert findings(cluster) == []
 
 
-def test_a_damaged_backup_is_refused_by_name(cluster, tmp_path):
+def test_restore_names_the_damaged_piece_of_a_backup(cluster, tmp_path):
     back_up(cluster, tmp_path / "bk", "--with-key", cluster.state / "meta1")
     piece = max((tmp_path / "bk" / "pieces").rglob("*"), key=lambda p: p.stat().st_size)
     data = bytearray(piece.read_bytes())
@@ -78,7 +78,7 @@ def test_a_damaged_backup_is_refused_by_name(cluster, tmp_path):
     assert "give it by --master-key FILE" in done.stderr
 
 
-def test_a_majority_is_lost_and_a_survivor_goes_on(cluster, tmp_path):
+def test_one_survivor_recovers_from_the_loss_of_a_majority(cluster, tmp_path):
     tree = {f"major/{n}": b"%d" % n * 5000 for n in range(40)}
     copy_tree(tree, cluster.mount)
     cfs("umount", cluster.mount)

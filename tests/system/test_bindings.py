@@ -1,4 +1,4 @@
-"""One suite against both FUSE bindings: what a mount does must not depend on which serves it."""
+"""One suite for both FUSE bindings, which must behave identically."""
 
 # ruff: noqa: PTH101, PTH104, PTH106, PTH108, PTH115, PTH116, PTH208, PTH211, ISC004
 # system calls are what is tested
@@ -35,11 +35,11 @@ def mount(request, cluster, tmp_path_factory):
 
 
 @pytest.fixture
-def place(mount, request):
+def workdir(mount, request):
     """A directory of its own for each test."""
-    made = mount / f"{mount.parent.name}-{request.node.name.split('[')[0]}"
-    made.mkdir()
-    return made
+    path = mount / f"{mount.parent.name}-{request.node.name.split('[')[0]}"
+    path.mkdir()
+    return path
 
 
 def refuses(number, call, *arguments, **options):
@@ -49,7 +49,7 @@ def refuses(number, call, *arguments, **options):
 
 
 def mounts():
-    """Mount points; unlike `os.path.ismount` dead ones too."""
+    """Return all mount points, including dead ones that `os.path.ismount` misses."""
     return {line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()}
 
 
@@ -65,78 +65,78 @@ def renameat2(old, new, flags):
     ).returncode
 
 
-def test_names(place):
-    refuses(errno.ENOENT, os.stat, place / "a")
-    (place / "a").write_bytes(b"one")
-    refuses(errno.EEXIST, os.mkdir, place / "a")
-    refuses(errno.ENOTDIR, os.stat, place / "a" / "b")
-    refuses(errno.ENAMETOOLONG, os.stat, place / ("n" * 256))
-    (place / ("n" * 255)).write_bytes(b"")
-    (place / "d").mkdir()
-    os.rename(place / "a", place / "d" / "b")
-    refuses(errno.ENOENT, os.stat, place / "a")
-    refuses(errno.ENOTEMPTY, os.rmdir, place / "d")
-    os.link(place / "d" / "b", place / "c")
-    assert os.stat(place / "c").st_nlink == 2
-    os.unlink(place / "d" / "b")
-    assert os.stat(place / "c").st_nlink == 1
-    os.rmdir(place / "d")
-    assert sorted(os.listdir(place)) == ["c", "n" * 255]
-    name = os.fsencode(place) + b"/\xff\xfe bytes"
+def test_names(workdir):
+    refuses(errno.ENOENT, os.stat, workdir / "a")
+    (workdir / "a").write_bytes(b"one")
+    refuses(errno.EEXIST, os.mkdir, workdir / "a")
+    refuses(errno.ENOTDIR, os.stat, workdir / "a" / "b")
+    refuses(errno.ENAMETOOLONG, os.stat, workdir / ("n" * 256))
+    (workdir / ("n" * 255)).write_bytes(b"")
+    (workdir / "d").mkdir()
+    os.rename(workdir / "a", workdir / "d" / "b")
+    refuses(errno.ENOENT, os.stat, workdir / "a")
+    refuses(errno.ENOTEMPTY, os.rmdir, workdir / "d")
+    os.link(workdir / "d" / "b", workdir / "c")
+    assert os.stat(workdir / "c").st_nlink == 2
+    os.unlink(workdir / "d" / "b")
+    assert os.stat(workdir / "c").st_nlink == 1
+    os.rmdir(workdir / "d")
+    assert sorted(os.listdir(workdir)) == ["c", "n" * 255]
+    name = os.fsencode(workdir) + b"/\xff\xfe bytes"
     Path(os.fsdecode(name)).write_bytes(b"x")
-    assert b"\xff\xfe bytes" in os.listdir(os.fsencode(place))
+    assert b"\xff\xfe bytes" in os.listdir(os.fsencode(workdir))
 
 
-def test_rename2(place):
+def test_rename2(workdir):
     for name in ("a", "b"):
-        (place / name).write_text(name)
-    assert renameat2(place / "a", place / "b", 1) == errno.EEXIST
-    assert renameat2(place / "a", place / "b", 2) == 0
-    assert ((place / "a").read_text(), (place / "b").read_text()) == ("b", "a")
-    assert renameat2(place / "a", place / "new", 1) == 0
-    assert renameat2(place / "new", place / "b", 4) == 0
-    assert (place / "b").read_text() == "b"
-    left = (place / "new").lstat()
+        (workdir / name).write_text(name)
+    assert renameat2(workdir / "a", workdir / "b", 1) == errno.EEXIST
+    assert renameat2(workdir / "a", workdir / "b", 2) == 0
+    assert ((workdir / "a").read_text(), (workdir / "b").read_text()) == ("b", "a")
+    assert renameat2(workdir / "a", workdir / "new", 1) == 0
+    assert renameat2(workdir / "new", workdir / "b", 4) == 0
+    assert (workdir / "b").read_text() == "b"
+    left = (workdir / "new").lstat()
     assert (stat.S_IFMT(left.st_mode), left.st_rdev) == (stat.S_IFCHR, 0)
-    assert renameat2(place / "b", place / "a", 6) == errno.EINVAL
+    assert renameat2(workdir / "b", workdir / "a", 6) == errno.EINVAL
 
 
-def test_attributes(place):
-    path = place / "f"
+def test_attributes(workdir):
+    path = workdir / "f"
     path.write_bytes(bytes(5000))
-    found = os.stat(path)
-    assert (found.st_size, found.st_mode, found.st_nlink) == (5000, stat.S_IFREG | 0o644, 1)
-    assert found.st_blocks == 10
+    info = os.stat(path)
+    assert (info.st_size, info.st_mode, info.st_nlink) == (5000, stat.S_IFREG | 0o644, 1)
+    assert info.st_blocks == 10
     os.chmod(path, 0o4751)
     os.chown(path, 1000, 1001)
-    found = os.stat(path)
-    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)) == (1000, 1001, 0o751)
+    info = os.stat(path)
+    assert (info.st_uid, info.st_gid, stat.S_IMODE(info.st_mode)) == (1000, 1001, 0o751)
     os.utime(path, ns=(1_234_567_890_123_456_789, -1_000_000_001))
-    found = os.stat(path)
-    assert (found.st_atime_ns, found.st_mtime_ns) == (1_234_567_890_123_456_789, -1_000_000_001)
+    info = os.stat(path)
+    assert (info.st_atime_ns, info.st_mtime_ns) == (1_234_567_890_123_456_789, -1_000_000_001)
     os.truncate(path, 7_000)
     assert os.stat(path).st_size == 7_000
     assert os.stat(path).st_mtime_ns > 0
-    refuses(errno.EISDIR, os.truncate, place, 0)
-    assert os.statvfs(place).f_namemax == 255
-    assert os.stat(place.parent).st_ino == 1
+    refuses(errno.EISDIR, os.truncate, workdir, 0)
+    assert os.statvfs(workdir).f_namemax == 255
+    assert os.stat(workdir.parent).st_ino == 1
 
 
-def test_privileges_end_with_a_change_by_others(place):
-    path = place / "f"
+def test_writes_by_other_users_clear_setid_bits_and_capabilities(workdir):
+    path = workdir / "f"
     path.write_bytes(b"x")
-    os.chmod(place, 0o777)
+    os.chmod(workdir, 0o777)
 
-    def by_nobody(call):
+    def mode_after_unprivileged(call):
         os.chmod(path, 0o6777)
-        # from inside: the directories above are not for everybody
+        # use a relative path, because the parent directories are private
         script = f"import os;os.setgid(65534);os.setuid(65534);p='f';{call}"
-        run(sys.executable, "-c", script, cwd=place)
+        run(sys.executable, "-c", script, cwd=workdir)
         return stat.S_IMODE(os.stat(path).st_mode)
 
-    assert by_nobody("os.write(os.open(p,os.O_WRONLY),b'y')") == 0o777
-    assert by_nobody("os.truncate(p,0)") == 0o777
-    assert by_nobody("os.close(os.open(p,os.O_WRONLY|os.O_TRUNC))") == 0o777
+    assert mode_after_unprivileged("os.write(os.open(p,os.O_WRONLY),b'y')") == 0o777
+    assert mode_after_unprivileged("os.truncate(p,0)") == 0o777
+    assert mode_after_unprivileged("os.close(os.open(p,os.O_WRONLY|os.O_TRUNC))") == 0o777
     os.chmod(path, 0o6777)
     path.write_bytes(b"root may")
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o6777
@@ -146,8 +146,8 @@ def test_privileges_end_with_a_change_by_others(place):
     refuses(errno.ENODATA, os.getxattr, path, "security.capability")
 
 
-def test_extended_attributes(place):
-    path = place / "f"
+def test_extended_attributes(workdir):
+    path = workdir / "f"
     path.write_bytes(b"")
     refuses(errno.ENODATA, os.getxattr, path, "user.none")
     os.setxattr(path, "user.a", b"one", os.XATTR_CREATE)
@@ -166,8 +166,8 @@ def test_extended_attributes(place):
     assert os.stat(path).st_mtime == last
 
 
-def test_data(place):
-    path = place / "f"
+def test_data(workdir):
+    path = workdir / "f"
     big = os.urandom(3 << 20)
     with path.open("wb") as file:
         file.write(big)
@@ -190,8 +190,8 @@ def test_data(place):
     os.close(fd)
 
 
-def test_append(place):
-    path = place / "f"
+def test_append(workdir):
+    path = workdir / "f"
     fds = [os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND) for _ in range(3)]
     for number in range(60):
         os.write(fds[number % 3], b"%04d\n" % number)
@@ -200,20 +200,20 @@ def test_append(place):
     assert path.read_bytes() == b"".join(b"%04d\n" % n for n in range(60))
 
 
-def test_open_file_outlives_its_name(place):
-    path = place / "f"
+def test_open_file_outlives_its_name(workdir):
+    path = workdir / "f"
     fd = os.open(path, os.O_RDWR | os.O_CREAT)
     os.write(fd, b"before")
     os.unlink(path)
     os.write(fd, b" and after")
     assert os.pread(fd, 100, 0) == b"before and after"
     assert os.fstat(fd).st_nlink == 0
-    assert not os.listdir(place)
+    assert not os.listdir(workdir)
     os.close(fd)
 
 
-def test_memory_mapping(place):
-    path = place / "f"
+def test_memory_mapping(workdir):
+    path = workdir / "f"
     path.write_bytes(bytes(20_000))
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 20_000) as mapped:
         mapped[9_998:10_003] = b"mmap!"
@@ -224,32 +224,32 @@ def test_memory_mapping(place):
         assert mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)[:] == bytes(4_096)
 
 
-def test_symbolic_links_and_special_files(place):
-    os.symlink("there", place / "l")
-    assert os.readlink(place / "l") == "there"
-    assert os.lstat(place / "l").st_size == 5
-    os.symlink("x" * 4095, place / "long")
-    assert len(os.readlink(place / "long")) == 4095
-    os.mkfifo(place / "fifo")
-    assert stat.S_ISFIFO(os.stat(place / "fifo").st_mode)
-    os.mknod(place / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
-    assert os.stat(place / "null").st_rdev == os.makedev(1, 3)
+def test_symbolic_links_and_special_files(workdir):
+    os.symlink("there", workdir / "l")
+    assert os.readlink(workdir / "l") == "there"
+    assert os.lstat(workdir / "l").st_size == 5
+    os.symlink("x" * 4095, workdir / "long")
+    assert len(os.readlink(workdir / "long")) == 4095
+    os.mkfifo(workdir / "fifo")
+    assert stat.S_ISFIFO(os.stat(workdir / "fifo").st_mode)
+    os.mknod(workdir / "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
+    assert os.stat(workdir / "null").st_rdev == os.makedev(1, 3)
     with pytest.raises(PermissionError):  # mounts are `nodev` unless asked otherwise
-        (place / "null").open("wb")
+        (workdir / "null").open("wb")
     listening = socket.socket(socket.AF_UNIX)
     old = Path.cwd()
-    os.chdir(place)  # a path of a socket is short
+    os.chdir(workdir)  # socket paths have a short length limit
     try:
         listening.bind("socket")
     finally:
         os.chdir(old)
         listening.close()
-    assert stat.S_ISSOCK(os.stat(place / "socket").st_mode)
+    assert stat.S_ISSOCK(os.stat(workdir / "socket").st_mode)
 
 
-def test_listing_while_it_changes(place):
+def test_listing_while_it_changes(workdir):
     for number in range(ENTRIES):
-        os.close(os.open(place / f"keep{number:05d}", os.O_CREAT | os.O_WRONLY))
+        os.close(os.open(workdir / f"keep{number:05d}", os.O_CREAT | os.O_WRONLY))
     changer = subprocess.Popen(
         [
             sys.executable,
@@ -258,82 +258,82 @@ def test_listing_while_it_changes(place):
             "for i in range(100000):\n"
             "  p=sys.argv[1]+'/new%d'%(i%50)\n"
             "  os.close(os.open(p,os.O_CREAT|os.O_WRONLY)); os.unlink(p)\n",
-            place,
+            workdir,
         ]
     )
     try:
         for _ in range(4):
-            names = [name for name in os.listdir(place) if name.startswith("keep")]
+            names = [name for name in os.listdir(workdir) if name.startswith("keep")]
             assert len(names) == len(set(names)) == ENTRIES
-            with os.scandir(place) as entries:
+            with os.scandir(workdir) as entries:
                 sizes = [e.stat().st_size for e in entries if e.name.startswith("keep")]
             assert sizes == [0] * ENTRIES
     finally:
         changer.kill()
         changer.wait()
-    for name in os.listdir(place):
-        os.unlink(place / name)
-    assert not os.listdir(place)
+    for name in os.listdir(workdir):
+        os.unlink(workdir / name)
+    assert not os.listdir(workdir)
 
 
-def test_two_mounts_see_each_other(place, cluster):
+def test_two_mounts_see_each_other(workdir, cluster):
     """The other mount is the cluster's own, whatever binding that has."""
-    other = cluster.mount / place.relative_to(place.parent)
+    other = cluster.mount / workdir.relative_to(workdir.parent)
     for number in range(30):
-        (place / "f").write_bytes(b"%d" % number)
+        (workdir / "f").write_bytes(b"%d" % number)
         assert (other / "f").read_bytes() == b"%d" % number
         (other / "f").write_bytes(b"back %d" % number)
-        assert (place / "f").read_bytes() == b"back %d" % number
+        assert (workdir / "f").read_bytes() == b"back %d" % number
         (other / f"n{number}").mkdir()
-        assert f"n{number}" in os.listdir(place)
-        os.rename(place / f"n{number}", place / f"m{number}")
+        assert f"n{number}" in os.listdir(workdir)
+        os.rename(workdir / f"n{number}", workdir / f"m{number}")
         assert f"m{number}" in os.listdir(other)
         refuses(errno.ENOENT, os.stat, other / f"n{number}")
         (other / "f").chmod(0o600 + number % 8)
-        assert stat.S_IMODE((place / "f").stat().st_mode) == 0o600 + number % 8
+        assert stat.S_IMODE((workdir / "f").stat().st_mode) == 0o600 + number % 8
 
 
-def test_names_the_kernel_keeps_end_when_others_change_them(place, cluster):
-    other = cluster.mount / place.relative_to(place.parent)
-    (place / "here").mkdir()
+def test_cached_dentries_expire_when_another_mount_changes_them(workdir, cluster):
+    other = cluster.mount / workdir.relative_to(workdir.parent)
+    (workdir / "here").mkdir()
     old = Path.cwd()
-    os.chdir(place / "here")
+    os.chdir(workdir / "here")
     try:
         for number in range(full(20, 6)):
-            (place / f"a{number}").mkdir()
-            (place / f"a{number}" / "f").write_bytes(b"%d" % number)
+            (workdir / f"a{number}").mkdir()
+            (workdir / f"a{number}" / "f").write_bytes(b"%d" % number)
             for _ in range(3):
-                os.stat(place / f"a{number}" / "f")
-                refuses(errno.ENOENT, os.stat, place / f"x{number}")
+                os.stat(workdir / f"a{number}" / "f")
+                refuses(errno.ENOENT, os.stat, workdir / f"x{number}")
             os.rename(other / f"a{number}", other / f"b{number}")
-            refuses(errno.ENOENT, os.stat, place / f"a{number}" / "f")
-            assert (place / f"b{number}" / "f").read_bytes() == b"%d" % number
+            refuses(errno.ENOENT, os.stat, workdir / f"a{number}" / "f")
+            assert (workdir / f"b{number}" / "f").read_bytes() == b"%d" % number
             (other / f"x{number}").write_bytes(b"")
-            assert not os.stat(place / f"x{number}").st_size
+            assert not os.stat(workdir / f"x{number}").st_size
             os.unlink(other / f"x{number}")
-            refuses(errno.ENOENT, os.stat, place / f"x{number}")
-        assert Path.cwd() == place / "here"  # what is expired is not thrown away
+            refuses(errno.ENOENT, os.stat, workdir / f"x{number}")
+        assert Path.cwd() == workdir / "here"  # an expired dentry is not detached
     finally:
         os.chdir(old)
 
 
-def test_two_mounts_at_work_in_one_directory_do_not_wait_for_each_other(place, cluster):
+def test_two_mounts_at_work_in_one_directory_do_not_wait_for_each_other(workdir, cluster):
     script = (
         "import os,sys\n"
         "for i in range(int(sys.argv[3])):\n"
         "  p=f'{sys.argv[1]}/{sys.argv[2]}{i}'\n"
         "  os.close(os.open(p,os.O_CREAT|os.O_EXCL|os.O_WRONLY)); os.stat(p); os.rename(p,p+'r')\n"
     )
-    other = cluster.mount / place.relative_to(place.parent)
+    other = cluster.mount / workdir.relative_to(workdir.parent)
     count = full(300, 60)
     working = [
         subprocess.Popen([sys.executable, "-c", script, where, name, str(count)])
-        for where, name in ((place, "a"), (other, "b"), (place, "c"), (other, "d"))
+        for where, name in ((workdir, "a"), (other, "b"), (workdir, "c"), (other, "d"))
     ]
     for process in working:
         assert process.wait(timeout=120) == 0
     expected = sorted(f"{name}{n}r" for name in "abcd" for n in range(count))
-    assert sorted(os.listdir(place)) == sorted(os.listdir(other)) == expected
+    assert sorted(os.listdir(workdir)) == sorted(os.listdir(other)) == expected
 
 
 def test_read_only(cluster, tmp_path):
@@ -344,7 +344,7 @@ def test_read_only(cluster, tmp_path):
             cfs("umount", point)
 
 
-def test_whoever_looks_at_a_mount_that_does_not_answer_goes_on(tmp_path):
+def test_probing_an_unresponsive_mount_times_out(tmp_path):
     unserved = attach(str(tmp_path), MountOptions())
     try:
         assert answer_of(tmp_path, 0.2) is None
@@ -355,8 +355,8 @@ def test_whoever_looks_at_a_mount_that_does_not_answer_goes_on(tmp_path):
     assert answer_of(tmp_path, 5) == 0
 
 
-def test_a_mount_ends_with_a_file_system_on_one_of_its_files(cluster, tmp_path):
-    """Detaching the one writes the other back: who serves the mount must go on until then."""
+def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, tmp_path):
+    """Detaching the mount flushes the inner file system, which the daemon must serve."""
     point = cluster.second_mount(tmp_path / "nested")
     pid = cluster.pid("client-nested")
     image, inner = point / "image", point / "inner"
@@ -377,17 +377,17 @@ def test_a_mount_ends_with_a_file_system_on_one_of_its_files(cluster, tmp_path):
     assert run("debugfs", "-R", "cat /kept", copy).stdout.startswith("written back at the end")
 
 
-def test_who_begins_a_clone_follows_and_ends_it(mount, place):
-    """Without an administrator's directory, through either binding; nobody else does."""
+def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
+    """Job control needs no admin directory on either binding, and other users are refused."""
     let_others_in(mount)
-    source, home = place / "source", place / "home"
+    source, home = workdir / "source", workdir / "home"
     for directory in (source, home):
         directory.mkdir()
     for number in range(100):
         (source / f"f{number}").write_bytes(b"x" * number)
     os.chown(home, 65534, 65534)
 
-    def as_user(uid, *words):
+    def as_user(uid, *args):
         script = (
             "import os,sys,importlib\n"
             "for name in ('main','commands.clone','commands.admin'):"
@@ -395,7 +395,7 @@ def test_who_begins_a_clone_follows_and_ends_it(mount, place):
             f"os.setgid({uid});os.setuid({uid})\n"
             "importlib.import_module('cfs.cli.main').main()"
         )
-        return run(sys.executable, "-c", script, *words, check=False)
+        return run(sys.executable, "-c", script, *args, check=False)
 
     begun = as_user(65534, "clone", "--detach", "--json", "--max-rate", "10K", source, home / "c")
     assert begun.stdout, begun.stderr

@@ -1,8 +1,8 @@
-"""A short one of the scenarios of `make chaos`: real processes in namespaces, several faults.
+"""A short `make chaos` scenario: real processes in network namespaces, with several faults.
 
-In a process of its own, which ends what it made when it is ended. What only one of two runs shows
-is told loudly and kept in `build/`, but does not stop unrelated work, as with fresh seeds of the
-simulator: the faults' timing is the machine's, so a run cannot be repeated.
+It runs in a subprocess that cleans up when it is terminated. A failure in only one of two runs is
+reported as a warning and saved in `build/`, but does not block unrelated work, as with new
+simulator seeds. Fault timing depends on the machine, so a run cannot be reproduced.
 """
 
 import os
@@ -16,39 +16,39 @@ from pathlib import Path
 from tests.system.cluster import full
 
 SECONDS = full(60, 14)
-PATIENCE_S = SECONDS + 150
+TIMEOUT_S = SECONDS + 150
 ROOT = Path(__file__).parents[2]
-TOLD = ROOT / "build" / "chaos-failed.txt"
+FAILURE_LOG = ROOT / "build" / "chaos-failed.txt"
 
 
 def chaos(seed):
-    """Run one scenario; give whether all was explained, and what was said."""
-    words = ["mixed", "--seconds", str(SECONDS), "--seed", str(seed)]
+    """Run the mixed scenario and return (whether it passed, its output)."""
+    args = ["mixed", "--seconds", str(SECONDS), "--seed", str(seed)]
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.chaos", *words],
+        [sys.executable, "-m", "tests.chaos", *args],
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT,
         start_new_session=True,
     )  # fmt: skip
     try:
-        said, _ = process.communicate(timeout=PATIENCE_S)
+        output, _ = process.communicate(timeout=TIMEOUT_S)
     except subprocess.TimeoutExpired:
         os.killpg(process.pid, signal.SIGKILL)
-        said, _ = process.communicate(timeout=30)
-        return False, f"{said}\nseed {seed} did not end within {PATIENCE_S} s"
-    answered = re.search(r"(\d+) of \d+ ", said)
-    return process.returncode == 0 and answered is not None and int(answered[1]) > 100, said
+        output, _ = process.communicate(timeout=30)
+        return False, f"{output}\nseed {seed} did not end within {TIMEOUT_S} s"
+    answered = re.search(r"(\d+) of \d+ ", output)
+    return process.returncode == 0 and answered is not None and int(answered[1]) > 100, output
 
 
-def test_histories_are_explained_while_machines_fail():
-    told = ""
+def test_histories_are_consistent_while_machines_fail():
+    report = ""
     for seed in (5, 6):
-        explained, said = chaos(seed)
-        print(said)
-        if explained:
+        passed, output = chaos(seed)
+        print(output)
+        if passed:
             break
-        told += said
-    if told:
-        TOLD.parent.mkdir(exist_ok=True)
-        TOLD.write_text(told)
-        warnings.warn(f"CHAOS: a run of `mixed` FAILED; see {TOLD}", stacklevel=1)
-    assert explained, told
+        report += output
+    if report:
+        FAILURE_LOG.parent.mkdir(exist_ok=True)
+        FAILURE_LOG.write_text(report)
+        warnings.warn(f"CHAOS: a run of `mixed` FAILED; see {FAILURE_LOG}", stacklevel=1)
+    assert passed, report

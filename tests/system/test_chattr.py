@@ -57,27 +57,51 @@ def outcomes(letter, setter, user):
     os.setxattr(f, "user.a", b"1")
     calls = [
         *((append, f, os.O_WRONLY | more) for more in (0, os.O_APPEND, os.O_APPEND | os.O_TRUNC)),
-        (os.truncate, f, 0), (os.truncate, f, 99), (os.unlink, f),
-        (os.removexattr, f, "user.a"), (os.rename, d, user / "moved"), (os.rmdir, d),
-        *(call for path in (f, d) for call in (
-            (os.chmod, path, 0o700), (os.chown, path, 1, 1), (os.utime, path),
-            (os.utime, path, (1, 1)), (os.setxattr, path, "user.b", b""),
-        )),
-        *(call for place in (near, far) for call in (
-            (os.link, f, place / "new"), (os.rename, f, place / "new"), (os.rename, place / "g", f),
-        )),
-        (os.mkdir, d / "sub"), (os.mkdir, d / "new"), (os.symlink, "x", d / "symlink"),
-        (append, d / "file", os.O_WRONLY | os.O_CREAT), (append, d, os.O_WRONLY | os.O_TMPFILE),
-        (os.link, far / "g", d / "link"), (os.rename, far / "g", d / "in"),
-        (os.rename, far / "h", d / "h"), (os.rename, d / "in", far / "out"),
-        (os.rename, d / "in", d / "out"), (os.unlink, d / "in"), (os.rmdir, d / "sub"),
+        (os.truncate, f, 0),
+        (os.truncate, f, 99),
+        (os.unlink, f),
+        (os.removexattr, f, "user.a"),
+        (os.rename, d, user / "moved"),
+        (os.rmdir, d),
+        *(
+            call
+            for path in (f, d)
+            for call in (
+                (os.chmod, path, 0o700),
+                (os.chown, path, 1, 1),
+                (os.utime, path),
+                (os.utime, path, (1, 1)),
+                (os.setxattr, path, "user.b", b""),
+            )
+        ),
+        *(
+            call
+            for directory in (near, far)
+            for call in (
+                (os.link, f, directory / "new"),
+                (os.rename, f, directory / "new"),
+                (os.rename, directory / "g", f),
+            )
+        ),
+        (os.mkdir, d / "sub"),
+        (os.mkdir, d / "new"),
+        (os.symlink, "x", d / "symlink"),
+        (append, d / "file", os.O_WRONLY | os.O_CREAT),
+        (append, d, os.O_WRONLY | os.O_TMPFILE),
+        (os.link, far / "g", d / "link"),
+        (os.rename, far / "g", d / "in"),
+        (os.rename, far / "h", d / "h"),
+        (os.rename, d / "in", far / "out"),
+        (os.rename, d / "in", d / "out"),
+        (os.unlink, d / "in"),
+        (os.rmdir, d / "sub"),
         (append, d / "in", os.O_WRONLY),
-    ]  # fmt: skip
+    ]
     with attribute(letter, setter / near.name / "f", setter / d.name):
-        shown = [line.split()[0] for line in run("lsattr", "-d", f, d).stdout.splitlines()]
-        assert [letter in flags for flags in shown] == [True, True]
-        found = [(number, call[0].__name__, outcome(*call)) for number, call in enumerate(calls)]
-    return found, f.read_bytes(), outcome(os.unlink, f)
+        listed = [line.split()[0] for line in run("lsattr", "-d", f, d).stdout.splitlines()]
+        assert [letter in flags for flags in listed] == [True, True]
+        results = [(number, call[0].__name__, outcome(*call)) for number, call in enumerate(calls)]
+    return results, f.read_bytes(), outcome(os.unlink, f)
 
 
 @pytest.mark.parametrize("letter", "ia")
@@ -88,7 +112,7 @@ def test_another_mount_refuses_what_the_local_file_system_refuses(cluster, other
     assert outcomes(letter, cluster.mount, other) == outcomes(letter, tmp_path, tmp_path)
 
 
-def test_a_descriptor_of_before_keeps_its_writes_and_gets_no_more(cluster, other):
+def test_an_open_descriptor_keeps_earlier_writes_but_cannot_add_more(cluster, other):
     with (other / "held").open("wb", buffering=0) as held:
         held.write(b"before")
         with attribute("i", cluster.mount / "held"):
@@ -114,18 +138,18 @@ def test_the_fsxattr_calls_and_unsupported_attributes(cluster):
 
 
 def test_a_snapshot_restore_does_not_replace_an_immutable_file(cluster):
-    place = cluster.mount / "restored"
-    place.mkdir()
-    (place / "f").write_bytes(b"old")
+    directory = cluster.mount / "restored"
+    directory.mkdir()
+    (directory / "f").write_bytes(b"old")
     admin = ("--dir", cluster.state / "admin")
     cfs("snapshot", "create", "chattr", *admin)
     try:
-        (place / "f").write_bytes(b"new")
-        with attribute("i", place / "f"):
-            done = cfs("snapshot", "restore", "chattr", place, check=False)
+        (directory / "f").write_bytes(b"new")
+        with attribute("i", directory / "f"):
+            done = cfs("snapshot", "restore", "chattr", directory, check=False)
         assert done.returncode
         assert "immutable" in done.stderr
-        assert (place / "f").read_bytes() == b"new"
+        assert (directory / "f").read_bytes() == b"new"
     finally:
         delete = ("snapshot", "delete", "chattr", *admin)
         if job := re.search(r"job cancel (\d+)", cfs(*delete, check=False).stderr):

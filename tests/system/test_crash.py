@@ -1,4 +1,4 @@
-"""Every process killed at once, or every disk without power: what was synced is there."""
+"""Synced data survives killing every process, and a power loss on every disk."""
 
 import contextlib
 import fcntl
@@ -21,20 +21,20 @@ IMAGE_BYTES = 4 << 30  # sparse
 
 
 class Recorders:
-    """Writers on the mount, ended by the crash they wait for."""
+    """Recorder processes that write to the mount until the cluster crashes."""
 
     def __init__(self, target: Path, logs: Path):
-        self._places = [(target / f"{i}", logs / f"{target.name}-{i}") for i in range(RECORDERS)]
+        self._targets = [(target / f"{i}", logs / f"{target.name}-{i}") for i in range(RECORDERS)]
         self._running: list[subprocess.Popen] = []
 
     @contextlib.contextmanager
     def running(self, *, until_done):
-        """Run them until that many files are recorded; the body is the crash."""
+        """Run the recorders until `until_done` files are logged; the block causes the crash."""
         try:
-            for seed, (directory, log) in enumerate(self._places):
-                words = (sys.executable, "-m", "tests.system.recorder", directory, log, seed)
+            for seed, (directory, log) in enumerate(self._targets):
+                args = (sys.executable, "-m", "tests.system.recorder", directory, log, seed)
                 with log.with_suffix(".errors").open("w") as errors:
-                    process = subprocess.Popen([str(w) for w in words], stderr=errors)
+                    process = subprocess.Popen([str(w) for w in args], stderr=errors)
                 self._running.append(process)
             until(lambda: self._done() >= until_done, seconds=120, what="files are recorded")
             yield
@@ -46,16 +46,16 @@ class Recorders:
                 process.wait()
 
     def check(self):
-        return sum(recorder.check(directory, log) for directory, log in self._places)
+        return sum(recorder.check(directory, log) for directory, log in self._targets)
 
     def _done(self):
-        for process, (_, log) in zip(self._running, self._places, strict=True):
+        for process, (_, log) in zip(self._running, self._targets, strict=True):
             if process.poll() is not None:
                 raise AssertionError(log.with_suffix(".errors").read_text())
-        return sum(log.read_text().count("done") for _, log in self._places if log.exists())
+        return sum(log.read_text().count("done") for _, log in self._targets if log.exists())
 
 
-def test_what_was_synced_survives_the_death_of_every_process(cluster, tmp_path):
+def test_synced_data_survives_killing_every_process(cluster, tmp_path):
     chance = random.Random(6)
     rounds = []
     for number in range(full(3, 2)):
@@ -73,7 +73,7 @@ def powered(tmp_path):
     """A cluster whose node directories are file systems of their own."""
     state = tmp_path / "state"
     images = [(tmp_path / f"{n}.img", state / n) for n in NODES]
-    made = Cluster(state, tmp_path / "mnt")
+    cluster = Cluster(state, tmp_path / "mnt")
     try:
         for image, directory in images:
             with image.open("wb") as file:
@@ -82,10 +82,10 @@ def powered(tmp_path):
             directory.mkdir(parents=True)
             attach(image, directory)
             (directory / "lost+found").rmdir()
-        made.up("--newest-level")
-        yield made, images
+        cluster.up("--newest-level")
+        yield cluster, images
     finally:
-        made.down()
+        cluster.down()
         for image, directory in images:
             run("umount", "-l", directory, check=False)
             image.unlink(missing_ok=True)
@@ -100,7 +100,7 @@ def attach(image, directory):
         pytest.skip(f"needs loop devices: {done.stderr.strip()}")
 
 
-def test_what_was_synced_survives_power_loss_of_every_node(powered, tmp_path):
+def test_synced_data_survives_power_loss_of_every_node(powered, tmp_path):
     cluster, images = powered
     recorders = Recorders(cluster.mount / "files", tmp_path)
     with recorders.running(until_done=full(1500, 250)):
@@ -147,7 +147,7 @@ def unmount(directory: Path) -> None:
 
 
 def cut_power(directory):
-    """End a file system as power loss does: nothing more reaches the disk, not even its journal."""
+    """Shut down a file system like a power loss: not even its journal is flushed."""
     fd = os.open(directory, os.O_RDONLY)
     try:
         fcntl.ioctl(fd, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))

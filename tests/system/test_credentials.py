@@ -41,12 +41,12 @@ COMMANDS = (
 
 
 def user(*capabilities, groups=()):
-    words = ["setpriv", "--reuid", USER, "--regid", USER]
-    words += ["--groups", ",".join(map(str, groups))] if groups else ["--clear-groups"]
+    args = ["setpriv", "--reuid", USER, "--regid", USER]
+    args += ["--groups", ",".join(map(str, groups))] if groups else ["--clear-groups"]
     if capabilities:
         added = ",".join(f"+{name}" for name in capabilities)
-        words += ["--inh-caps", added, "--ambient-caps", added]
-    return words
+        args += ["--inh-caps", added, "--ambient-caps", added]
+    return args
 
 
 CALLERS = {
@@ -76,19 +76,19 @@ def other(cluster, tmp_path_factory):
 
 
 @pytest.fixture
-def places(cluster, tmp_path, request):
+def directories(cluster, tmp_path, request):
     """An empty local directory, and one on the mount."""
-    made = tmp_path / "local", cluster.mount / request.node.name.replace("[", "-").rstrip("]")
-    for place in made:
-        place.mkdir()
-    return made
+    paths = tmp_path / "local", cluster.mount / request.node.name.replace("[", "-").rstrip("]")
+    for directory in paths:
+        directory.mkdir()
+    return paths
 
 
 @pytest.fixture
 def namespace():
     """The pid of a process in a user namespace whose ids begin at `SHIFT`."""
-    words = ["unshare", "--user", "sh", "-c", "echo; read line"]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+    args = ["unshare", "--user", "sh", "-c", "echo; read line"]
+    with subprocess.Popen(args, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         if not holder.stdout.readline():
             pytest.skip("no user namespaces")
         for name in ("uid_map", "gid_map"):
@@ -98,7 +98,7 @@ def namespace():
 
 @contextlib.contextmanager
 def idmapped(path, namespace):
-    """Yield the way to a detached mount of `path` with the id mapping of a user namespace."""
+    """Yield the path of a detached mount of `path` with a user namespace's id mapping."""
     tree = _libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(path), _OPEN_TREE_CLONE)
     assert tree >= 0, os.strerror(ctypes.get_errno())
     try:
@@ -113,57 +113,57 @@ def idmapped(path, namespace):
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-def test_groups_and_capabilities(places, caller):
-    local, mounted = (outcome(place, CALLERS[caller]) for place in places)
+def test_groups_and_capabilities(directories, caller):
+    local, mounted = (outcome(directory, CALLERS[caller]) for directory in directories)
     assert mounted == local
     assert 0 < len(local[0]) < len(COMMANDS)
 
 
 @pytest.mark.parametrize("shift", [SHIFT, 0], ids=["own-files", "foreign-files"])
-def test_root_of_a_user_namespace(places, namespace, shift):
+def test_root_of_a_user_namespace(directories, namespace, shift):
     enter = ("nsenter", "--user", "--target", namespace)
-    local, mounted = (outcome(place, enter, shift=shift) for place in places)
+    local, mounted = (outcome(directory, enter, shift=shift) for directory in directories)
     assert mounted == local
     assert ("chown 7 open/owner" in mounted[0]) == bool(shift)
 
 
 @pytest.mark.parametrize("uid", [0, OWNER, 5])
-def test_a_container_on_an_idmapped_mount(places, namespace, uid):
+def test_a_container_on_an_idmapped_mount(directories, namespace, uid):
     if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 12):
         pytest.skip("FUSE has idmapped mounts from Linux 6.12")
     enter = ("nsenter", "--user", "--target", namespace, "--setuid", uid, "--setgid", uid)
-    found = []
-    for place in places:
-        with idmapped(place, namespace) as view:
-            found.append(outcome(place, enter, view=view))
+    results = []
+    for directory in directories:
+        with idmapped(directory, namespace) as view:
+            results.append(outcome(directory, enter, view=view))
     if not uid:  # the daemon cannot tell that this root may keep set-group-id without execute
-        found[0] = found[0][0], [line.replace(" 2666", " 666") for line in found[0][1]]
-    assert found[1] == found[0]
-    assert any(line.startswith(f"./project/mine {uid} ") for line in found[1][1])
+        results[0] = results[0][0], [line.replace(" 2666", " 666") for line in results[0][1]]
+    assert results[1] == results[0]
+    assert any(line.startswith(f"./project/mine {uid} ") for line in results[1][1])
 
 
-def test_a_daemon_that_cannot_see_its_callers(cluster, places, tmp_path):
+def test_a_daemon_that_cannot_see_its_callers(cluster, directories, tmp_path):
     point = tmp_path / "mnt"
     point.mkdir()
     script = '"$@" >&2 && echo mounted && read line'
     identity = cluster.join("contained")
     mount = (sys.executable, "-m", "cfs.cli.main", "mount", "--dir", identity, point)
-    words = ["unshare", "--pid", "--fork", "sh", "-c", script, "sh", *map(str, mount)]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+    args = ["unshare", "--pid", "--fork", "sh", "-c", script, "sh", *map(str, mount)]
+    with subprocess.Popen(args, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         try:
             assert container.stdout.readline() == b"mounted\n"
             caller = user("dac_read_search", groups=[TEAM])
-            allowed, _ = outcome(point / places[1].name, caller)
+            allowed, _ = outcome(point / directories[1].name, caller)
             assert {"touch team/new", "cat home/f"} <= set(allowed)
             assert "chmod 2755 open/mode" not in allowed
         finally:
             run("umount", "-il", point, check=False)
 
 
-def test_a_former_owner_has_no_rights_after_a_chown_on_another_mount(places, other):
-    """The kernel judges these calls by the owner that it has cached."""
-    place = places[1]
-    place.chmod(0o1777)
+def test_a_former_owner_has_no_rights_after_a_chown_on_another_mount(directories, other):
+    """The kernel checks these calls against its cached, stale owner."""
+    directory = directories[1]
+    directory.chmod(0o1777)
     acl = bytes.fromhex("02000000 0100 0700 ffffffff 0400 0700 ffffffff 2000 0700 ffffffff")
     calls = (
         lambda fd, _: os.fchmod(fd, 0o4755),
@@ -172,13 +172,13 @@ def test_a_former_owner_has_no_rights_after_a_chown_on_another_mount(places, oth
         lambda fd, _: os.setxattr(fd, "system.posix_acl_access", acl),
         lambda _, name: os.unlink(name, dir_fd=top),
     )
-    top = os.open(place, os.O_RDONLY)
+    top = os.open(directory, os.O_RDONLY)
     try:
         for number, call in enumerate(calls):
             name = str(number)
-            with (place / name).open("wb") as file:
+            with (directory / name).open("wb") as file:
                 os.fchown(file.fileno(), USER, USER)
-                os.chown(other / place.name / name, OWNER, OWNER)
+                os.chown(other / directory.name / name, OWNER, OWNER)
                 _libc.setfsuid(USER)  # of this thread alone; it drops the capabilities for files
                 try:
                     with pytest.raises(PermissionError) as raised:
@@ -186,26 +186,28 @@ def test_a_former_owner_has_no_rights_after_a_chown_on_another_mount(places, oth
                 finally:
                     _libc.setfsuid(0)
                 assert raised.value.errno == errno.EPERM
-                os.chown(other / place.name / name, USER, USER)
+                os.chown(other / directory.name / name, USER, USER)
                 call(file.fileno(), name)  # root still may
     finally:
         os.close(top)
 
 
-def test_a_squashed_mount_counts_every_group_and_no_capability(cluster, places, tmp_path):
+def test_a_squashed_mount_counts_every_group_and_no_capability(cluster, directories, tmp_path):
     with cluster.mounted(tmp_path / "mnt", "--root-squash", name="no-capabilities") as point:
         groups = range(3, TEAM + 1)
         caller = user("dac_override", "chown", "fowner", "linux_immutable", groups=groups)
-        view = point / places[1].name
-        assert outcome(places[1], caller, view=view) == outcome(places[0], user(groups=groups))
+        view = point / directories[1].name
+        assert outcome(directories[1], caller, view=view) == outcome(
+            directories[0], user(groups=groups)
+        )
         for prefix in ((), caller):
             done = run(*prefix, "chattr", "+i", "open/mode", cwd=view, check=False)
             assert "not permitted" in done.stderr
 
 
-def test_chattr_needs_its_capability_and_nothing_more(places):
-    (places[1] / "f").touch()
-    os.chown(places[1] / "f", USER, USER)
-    assert run(*user(), "chattr", "+a", "f", cwd=places[1], check=False).returncode
+def test_chattr_needs_its_capability_and_nothing_more(directories):
+    (directories[1] / "f").touch()
+    os.chown(directories[1] / "f", USER, USER)
+    assert run(*user(), "chattr", "+a", "f", cwd=directories[1], check=False).returncode
     for change in ("+a", "-a"):
-        run(*user("linux_immutable"), "chattr", change, "f", cwd=places[1])
+        run(*user("linux_immutable"), "chattr", change, "f", cwd=directories[1])

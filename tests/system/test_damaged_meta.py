@@ -1,4 +1,4 @@
-"""Damage in what a metadata node keeps: never a wrong answer, found, and mended from its peers."""
+"""Corruption on a metadata node is never served; it is detected and repaired from peers."""
 
 import os
 import random
@@ -22,13 +22,13 @@ def tree(cluster):
     )  # fmt: skip
 
 
-def replaced(cluster):
-    """Wait until every replica is where its group is, and no replica is lacking."""
+def wait_for_replicas(cluster):
+    """Wait until all replicas are present and have caught up."""
     cluster.settle(seconds=20 * LENIENT)
 
 
-def check_whole(cluster, tree):
-    """Nothing is found any more, and every byte is there with another metadata node away."""
+def check_repaired(cluster, tree):
+    """Check that scrub is clean and all data is readable with another metadata node down."""
     scrub(cluster, "--deep")
     assert findings(cluster) == []
     others = [name for name in cluster.nodes("meta") if name != VICTIM]
@@ -37,25 +37,25 @@ def check_whole(cluster, tree):
         remount_without(cluster)
         assert_same(tree, cluster.mount / "tree")
         cluster.up()
-        replaced(cluster)
+        wait_for_replicas(cluster)
 
 
-def refused_by_name(cluster):
-    """The damaged node ended, and its last words say what is damaged and what to do."""
-    until(lambda: not runs(cluster, VICTIM), seconds=20 * LENIENT, what="it refuses")
-    said = (cluster.state / VICTIM / "log" / "output.log").read_text().strip().splitlines()[-1]
-    assert "damaged" in said
-    assert "cfs node rebuild-meta" in said
+def assert_node_refuses(cluster):
+    """Check that the damaged node exits with a message naming the damage and the remedy."""
+    until(lambda: not runs(cluster, VICTIM), seconds=20 * LENIENT, what="the damaged node exits")
+    output = (cluster.state / VICTIM / "log" / "output.log").read_text().strip().splitlines()[-1]
+    assert "damaged" in output
+    assert "cfs node rebuild-meta" in output
 
 
 def remount_without(cluster):
-    """Mount anew while a metadata node is away."""
+    """Remount without restarting the stopped metadata node."""
     cfs("umount", cluster.mount)
     cfs("mount", "--dir", cluster.state / "client", cluster.mount)
 
 
 def test_bytes_flipped_in_the_state_of_a_replica(cluster, tree):
-    replaced(cluster)
+    wait_for_replicas(cluster)
     state = cluster.state / VICTIM / "state" / "data.mdb"
     assert flip(state, every=4000, seed=2)
     remount(cluster)
@@ -63,18 +63,18 @@ def test_bytes_flipped_in_the_state_of_a_replica(cluster, tree):
     if runs(cluster, VICTIM):
         stop(cluster, VICTIM)
     cluster.up()
-    refused_by_name(cluster)
+    assert_node_refuses(cluster)
     answer("node", "rebuild-meta", "--dir", cluster.state / VICTIM)
     cluster.up()
-    replaced(cluster)
-    check_whole(cluster, tree)
+    wait_for_replicas(cluster)
+    check_repaired(cluster, tree)
 
 
 def test_a_replica_that_lacks_records_is_found_by_a_deep_scrub_and_rebuilt(cluster, tree):
     stop(cluster, VICTIM)
     run_python(DROP, cluster.state / VICTIM / "state")
     cluster.up()
-    replaced(cluster)
+    wait_for_replicas(cluster)
     remount(cluster)
     scrub(cluster, "--deep", "--report")
     found = findings(cluster)
@@ -83,34 +83,34 @@ def test_a_replica_that_lacks_records_is_found_by_a_deep_scrub_and_rebuilt(clust
     assert_same(tree, cluster.mount / "tree")
     scrub(cluster, "--deep")
     assert findings(cluster) == []
-    replaced(cluster)
-    check_whole(cluster, tree)
+    wait_for_replicas(cluster)
+    check_repaired(cluster, tree)
 
 
-def test_a_damaged_log_is_found_at_rest_and_written_anew(cluster, tree):
+def test_scrub_detects_and_rewrites_a_damaged_log(cluster, tree):
     damage_log(cluster, 9)
     scrub(cluster, "--deep", "--report")
     assert {f["kind"] for f in findings(cluster)} == {"log"}
     scrub(cluster, "--deep")
     assert findings(cluster) == []
     cluster.kill(VICTIM)
-    until(lambda: not runs(cluster, VICTIM), seconds=20, what="it is gone")
+    until(lambda: not runs(cluster, VICTIM), seconds=20, what="the node exits")
     cluster.up()
-    replaced(cluster)
+    wait_for_replicas(cluster)
     assert_same(tree, cluster.mount / "tree")
 
 
-def test_a_damaged_log_is_refused_by_name_and_the_node_rebuilt(cluster, tree):
+def test_a_node_with_a_damaged_log_refuses_to_start_and_is_rebuilt(cluster, tree):
     stop(cluster, VICTIM)
     damage_log(cluster, 12)
     cluster.up()
-    refused_by_name(cluster)
+    assert_node_refuses(cluster)
     assert_same(tree, cluster.mount / "tree")
-    said = cfs("node", "rebuild-meta", "--discard", "--dir", cluster.state / VICTIM).stdout
-    assert "begins empty" in said
+    output = cfs("node", "rebuild-meta", "--discard", "--dir", cluster.state / VICTIM).stdout
+    assert "begins empty" in output
     cluster.up()
-    replaced(cluster)
-    check_whole(cluster, tree)
+    wait_for_replicas(cluster)
+    check_repaired(cluster, tree)
 
 
 def damage_log(cluster, seed):

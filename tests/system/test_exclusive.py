@@ -1,4 +1,4 @@
-"""A mount that has the file system for itself alone, and whom it keeps out."""
+"""Exclusive mounts, and how they lock out other clients."""
 
 import os
 import shutil
@@ -52,8 +52,8 @@ def test_exclusive(cluster, alone, tmp_path):
     cfs("remount", point)
     done = cfs("mount", "--dir", others, cluster.mount, check=False)
     assert "EBUSY" in done.stderr
-    words = (sys.executable, "-m", "tests.system.fsx", point / "fsx", local, 1, OPERATIONS)
-    assert "equal" in run(*words, timeout=full(1800, 300)).stdout
+    args = (sys.executable, "-m", "tests.system.fsx", point / "fsx", local, 1, OPERATIONS)
+    assert "equal" in run(*args, timeout=full(1800, 300)).stdout
     _clone_and_restore_beside(cluster, point / "tree")
     _protect_cached_writes(point / "audit")
     (point / "last").write_bytes(b"written back when it is unmounted")
@@ -85,18 +85,18 @@ def _protect_cached_writes(path):
 
 
 def _clone_and_restore_beside(cluster, top):
-    """The cluster takes trees over beside the mount, and its kernel sees what came of it."""
+    """Server-side clones and restores work beside an exclusive mount, which sees the results."""
     top.mkdir()
     tree = {f"f{number}": bytes([number]) * number * 3_000 for number in range(20)}
     for name, content in tree.items():
-        (top / name).write_bytes(content)  # only the kernel has it yet
+        (top / name).write_bytes(content)  # still only in the kernel's page cache
     os.link(top / "f9", top / "twin")
     clone = top.with_name("clone")
     cfs("clone", top, clone)
     assert {n: (clone / n).read_bytes() for n in tree} == tree
     cfs("snapshot", "create", "beside", top, "--dir", cluster.state / "admin")
     (top / "twin").write_bytes(b"longer" * 9_000)
-    shutil.rmtree(clone)  # the kernel sets times of what is gone by then
+    shutil.rmtree(clone)  # the kernel later sets times on the deleted inodes
     (top / "f5").unlink()
     cfs("snapshot", "restore", "beside", top)
     assert {n: (top / n).read_bytes() for n in tree} == tree

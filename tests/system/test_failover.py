@@ -1,4 +1,4 @@
-"""A storage node and a leading meta node die during a copy: it goes on, and they come back."""
+"""A copy continues while a storage node and a metadata leader crash, and both recover."""
 
 import itertools
 import os
@@ -12,22 +12,22 @@ from tests.system.test_workloads import same_trees, tree  # noqa: F401 - a fixtu
 PAUSE_S = 5
 
 
-def test_a_copy_goes_on_without_a_storage_node_and_a_leading_meta_node(
+def test_a_copy_continues_without_a_storage_node_and_a_metadata_leader(
     cluster,
     tree,  # noqa: F811
     tmp_path,
 ):
     target, log, stop = cluster.mount / "copies", tmp_path / "log", tmp_path / "stop"
-    words = (sys.executable, "-m", "tests.system.copier", tree, target, log, stop)
+    args = (sys.executable, "-m", "tests.system.copier", tree, target, log, stop)
     with (tmp_path / "errors").open("w+") as errors:
-        copier = subprocess.Popen(list(map(str, words)), stderr=errors)
+        copier = subprocess.Popen(list(map(str, args)), stderr=errors)
         try:
-            goes_on(copier, log)
+            wait_for_progress(copier, log)
             cluster.kill("storage2")
-            goes_on(copier, log)
+            wait_for_progress(copier, log)
             leads = cluster.leads()
             cluster.kill(max(leads, key=leads.get))
-            goes_on(copier, log)
+            wait_for_progress(copier, log)
             stop.touch()
             code = copier.wait(timeout=full(1200, 120))
         finally:
@@ -48,7 +48,7 @@ def test_a_copy_goes_on_without_a_storage_node_and_a_leading_meta_node(
         same_trees(tree, copy)
 
 
-def goes_on(copier, log):
+def wait_for_progress(copier, log):
     """Wait until many more files were copied and the cluster had the time to notice."""
     start, count = time.monotonic(), 0
     if log.exists():
@@ -63,8 +63,8 @@ def goes_on(copier, log):
     until(more, seconds=full(900, 120), what="files are copied")
 
 
-def test_files_are_whole_after_each_node_died_in_turn(cluster):
-    """Written with all alive, read with each one dead: any one may be missing."""
+def test_files_are_intact_after_each_node_crashed_in_turn(cluster):
+    """Files written with all nodes up stay readable with any one node down."""
     base = cluster.mount / "turns"
     base.mkdir()
     contents = {f"f{i}": os.urandom(1 << (10 + i)) for i in range(12)}

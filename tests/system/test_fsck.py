@@ -1,4 +1,4 @@
-"""fsck on a real cluster: what is wrong in the same way on every replica is found and put right."""
+"""fsck on a real cluster detects and repairs inconsistencies that all replicas share."""
 
 import json
 import subprocess
@@ -23,15 +23,15 @@ from tests.system.nodes import stop
 
 
 def fsck(cluster, *options):
-    """Run fsck to its end; give the result of its job and what is open after it."""
+    """Run fsck to completion; return its job result and the remaining open findings."""
     admin = cluster.state / "admin"
-    said = cfs("admin", "fsck", *options, "--json", "--dir", admin, timeout=240).stdout
-    found = cfs("admin", "findings", "--json", "--dir", admin).stdout
-    return json.loads(said.splitlines()[-1]), json.loads(found)["findings"]
+    output = cfs("admin", "fsck", *options, "--json", "--dir", admin, timeout=240).stdout
+    findings = cfs("admin", "findings", "--json", "--dir", admin).stdout
+    return json.loads(output.splitlines()[-1]), json.loads(findings)["findings"]
 
 
 def change(directory, group, changes):
-    """Change records of a group in a stopped node's state, and the digest it keeps of them."""
+    """Edit a group's records in a stopped node's state, and update the stored digest."""
     store = LmdbStore(directory)
     try:
         record = decode_group(store.get(meta_key(group)))
@@ -45,19 +45,19 @@ def change(directory, group, changes):
             total += 0 if new is None else record_hash(key, new)
             writes.append((prefix + key, new))
         digest = (total % (1 << 128)).to_bytes(16, "little")
-        kept = msgspec.structs.replace(record, digest=digest)
-        store.write([*writes, (meta_key(group), encode_group(kept))], sync=True)
+        updated = msgspec.structs.replace(record, digest=digest)
+        store.write([*writes, (meta_key(group), encode_group(updated))], sync=True)
     finally:
         store.close()
 
 
 def with_links(count):
-    """An edit of an inode record."""
+    """Return an edit that sets an inode record's link count."""
     return lambda old: INODE.encode(msgspec.structs.replace(INODE.decode(old), nlink=count), 0)
 
 
 def without_name(name):
-    """An edit of an entries record."""
+    """Return an edit that removes one directory entry."""
 
     def edit(old):
         left = tuple(s for s in ENTRIES.decode(old).slots if s.name != name)
@@ -67,13 +67,13 @@ def without_name(name):
 
 
 def counting(more_bytes, more_inodes):
-    """An edit of what a tree, user or group uses."""
+    """Return an edit that inflates the quota usage of a tree, user or group."""
 
     def edit(old):
-        there = USAGE.decode(old)
+        usage = USAGE.decode(old)
         return USAGE.encode(
             msgspec.structs.replace(
-                there, bytes=there.bytes + more_bytes, inodes=there.inodes + more_inodes
+                usage, bytes=usage.bytes + more_bytes, inodes=usage.inodes + more_inodes
             ),
             0,
         )
@@ -81,7 +81,7 @@ def counting(more_bytes, more_inodes):
     return edit
 
 
-def test_a_busy_and_whole_namespace_has_no_faults(cluster):
+def test_a_busy_consistent_namespace_has_no_findings(cluster):
     tree = cluster.mount / "tree"
     for number in range(40):
         folder = tree / f"d{number % 7}" / f"e{number % 3}"
@@ -93,15 +93,15 @@ def test_a_busy_and_whole_namespace_has_no_faults(cluster):
     churn = subprocess.Popen([sys.executable, "-c", CHURN, str(cluster.mount / "churn")])
     try:
         until((cluster.mount / "churn").exists, seconds=20, what="the churn began")
-        result, found = fsck(cluster)
+        result, findings = fsck(cluster)
     finally:
         churn.terminate()
         churn.wait()
     assert result["findings"] == 0
-    assert found == []
+    assert findings == []
 
 
-def test_faults_are_found_named_and_put_right(cluster):
+def test_inconsistencies_are_reported_and_repaired(cluster):
     tree = cluster.mount / "tree"
     admin = ("--dir", cluster.state / "admin")
     cfs("quota", "set", tree, "--inodes", "1000", *admin)
@@ -129,13 +129,13 @@ def test_faults_are_found_named_and_put_right(cluster):
             change(cluster.state / name / "state", group, edits)
     cluster.up()
     cluster.settle(seconds=20 * LENIENT)
-    result, found = fsck(cluster)
-    said = {f["what"]: f["detail"] for f in found}
+    result, findings = fsck(cluster)
+    details = {f["what"]: f["detail"] for f in findings}
     assert result["findings"] >= 3
-    assert "7 links and has 2" in said[f"namespace {inos[counted]} links"]
-    assert any(w.startswith(f"namespace {inos[gone]} name") for w in said)
-    assert "no name leads to it" in said[f"namespace {inos[unnamed]} lost"]
-    wrong = " ".join(detail for what, detail in said.items() if what.endswith("quotas"))
+    assert "7 links and has 2" in details[f"namespace {inos[counted]} links"]
+    assert any(w.startswith(f"namespace {inos[gone]} name") for w in details)
+    assert "no name leads to it" in details[f"namespace {inos[unnamed]} lost"]
+    wrong = " ".join(detail for subject, detail in details.items() if subject.endswith("quotas"))
     assert f"tree {top} is counted with +" in wrong
     assert "user 0 is counted with +" in wrong
     _, left = fsck(cluster, "--repair")

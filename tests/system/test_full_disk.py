@@ -1,4 +1,4 @@
-"""Full disks: writes are refused before they are accepted, everything else goes on."""
+"""On full disks, writes fail up front with ENOSPC and all other operations keep working."""
 
 import errno
 import os
@@ -23,7 +23,7 @@ FILES_MAX = 2 * (SMALL_BYTES + OTHER_BYTES) // FILE_BYTES
 
 
 class Image:
-    """A file with a file system of its own, mounted."""
+    """A loop-mounted ext4 image."""
 
     def __init__(self, path: Path, size: int):
         self.path = path
@@ -35,10 +35,10 @@ class Image:
         command = ["mount", "-o", "loop", path, self.mount]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         if done.returncode:
-            pytest.skip(f"no loop device to be had: {done.stderr.strip()}")
+            pytest.skip(f"no loop device is available: {done.stderr.strip()}")
 
     def fill(self):
-        """Take every block that is left; give the file that holds them."""
+        """Allocate all free blocks to a filler file and return its path."""
         filler = self.mount / "filler"
         with filler.open("ab", buffering=0) as file:
             write_until_full(file, MIB, 1 << 20)
@@ -51,7 +51,7 @@ class Image:
 
 
 def write_until_full(file, size, count_max):
-    """Write pieces until there is no space; give how long the refusal took, seconds."""
+    """Write until ENOSPC and return how many seconds the failing write took."""
     for _ in range(count_max):
         began = time.monotonic()
         try:
@@ -71,7 +71,7 @@ def move(directory, other):
 
 @pytest.fixture(scope="module")
 def images():
-    """The images by the node they belong to."""
+    """The disk images, by node name."""
     return {}
 
 
@@ -79,31 +79,31 @@ def images():
 def cluster(tmp_path_factory, images):
     """A cluster whose storage nodes have small disks, and one metadata node a small one."""
     base = tmp_path_factory.mktemp("full")
-    made = Cluster(base / "state", base / "mnt")
+    instance = Cluster(base / "state", base / "mnt")
     sizes = {"storage1": SMALL_BYTES, "storage2": OTHER_BYTES, "storage3": OTHER_BYTES}
     try:
-        made.up()
-        stop(made, *sizes, "meta3")
+        instance.up()
+        stop(instance, *sizes, "meta3")
         for name, size in {**sizes, "meta3": META_BYTES}.items():
             images[name] = Image(base / name, size)
             for part in ("wal", "state") if name == "meta3" else ("disk",):
-                move(made.state / name / part, images[name].mount / part)
+                move(instance.state / name / part, images[name].mount / part)
             if name in sizes:
-                configure(made, name, "storage", reserve_bytes=RESERVE_BYTES)
-        made.up()
-        made.settle()
-        yield made
+                configure(instance, name, "storage", reserve_bytes=RESERVE_BYTES)
+        instance.up()
+        instance.settle()
+        yield instance
     finally:
-        made.down()
+        instance.down()
         for image in images.values():
             image.remove()
-        if not os.path.ismount(made.mount):
+        if not os.path.ismount(instance.mount):
             shutil.rmtree(base, ignore_errors=True)
 
 
 @pytest.fixture(scope="module")
 def written():
-    """What was accepted: name to content."""
+    """The numbers of the files whose writes were accepted, as dict keys."""
     return {}
 
 
@@ -112,7 +112,7 @@ def content_of(number):
 
 
 def add(cluster, written):
-    """Write one more file, every other with fsync; False when there is no space for it."""
+    """Write one more file, syncing every second one; return False on ENOSPC."""
     number = max(written, default=0) + 1
     path = cluster.mount / f"file-{number}"
     content = content_of(number)
@@ -128,7 +128,7 @@ def add(cluster, written):
                 break
         else:
             if number % 2:
-                os.fsync(descriptor)  # what was accepted has its space
+                os.fsync(descriptor)  # space for accepted writes is reserved
             written[number] = None
     finally:
         os.close(descriptor)
@@ -145,7 +145,7 @@ def assert_all_there(cluster, written):
 
 def test_with_one_disk_full_writes_go_on_and_the_status_warns(cluster, written):
     for number in range(FILES_MAX):
-        assert add(cluster, written), "no space left while two of three domains have room"
+        assert add(cluster, written), "ENOSPC although two of three domains have free space"
         if number % 3 == 0 and storage_status(cluster.status(), "storage1")["full"]:
             break
     status = cluster.status()
@@ -158,7 +158,7 @@ def test_with_one_disk_full_writes_go_on_and_the_status_warns(cluster, written):
     assert not storage_status(cluster.status(), "storage2")["full"]
 
 
-def test_with_all_disks_full_write_says_so_and_nothing_accepted_is_lost(cluster, written):
+def test_with_all_disks_full_writes_fail_and_no_accepted_data_is_lost(cluster, written):
     for _ in range(FILES_MAX):
         if not add(cluster, written):
             break
@@ -188,42 +188,46 @@ def test_after_deletes_writes_work_again_without_a_restart(cluster, written):
     assert pids == {name: cluster.pid(name) for name in pids}
 
 
-def test_a_metadata_node_with_a_full_disk_keeps_nothing_and_goes_on_when_there_is_room(
+def test_a_metadata_node_with_a_full_disk_steps_down_and_recovers_when_space_is_freed(
     cluster, images
 ):
     filler = images["meta3"].fill()
-    made = []
+    paths = []
 
     def work():
-        """The node may have room in its files still, and ext4 gives back what it had set aside."""
+        """Refill the disk and write more: node files and ext4 may still have spare space."""
         images["meta3"].fill()
-        for number in range(len(made), len(made) + full(3000, 200)):
+        for number in range(len(paths), len(paths) + full(3000, 200)):
             path = cluster.mount / f"name-{number}"
             path.write_bytes(b"%d" % number)
-            made.append(path)
+            paths.append(path)
             if number % 50 == 0:
                 descriptor = os.open(cluster.mount, os.O_RDONLY)
                 os.fsync(descriptor)
                 os.close(descriptor)
-        return _said_full(cluster)
+        return _reported_full(cluster)
 
-    until(work, seconds=60 * LENIENT, what=lambda: f"it is said: {cluster.status()['problems']}")
+    until(
+        work,
+        seconds=60 * LENIENT,
+        what=lambda: f"the full disk is reported: {cluster.status()['problems']}",
+    )
     remount(cluster)
-    for number, path in enumerate(made):
+    for number, path in enumerate(paths):
         assert path.read_bytes() == b"%d" % number
     assert runs(cluster, "meta3")
     filler.unlink()
-    until(lambda: not _said_full(cluster), seconds=60 * LENIENT, what="it has room")
-    until(lambda: _is_in(cluster, "meta3"), seconds=60 * LENIENT, what="it has caught up")
+    until(lambda: not _reported_full(cluster), seconds=60 * LENIENT, what="meta3 has free space")
+    until(lambda: _is_in(cluster, "meta3"), seconds=60 * LENIENT, what="meta3 has caught up")
     cfs("umount", cluster.mount)
-    cluster.kill("meta1")  # nothing is known now without the one that was full
+    cluster.kill("meta1")  # the quorum now depends on the node that was full
     cfs("mount", "--dir", cluster.state / "client", cluster.mount)
-    for number, path in enumerate(made):
+    for number, path in enumerate(paths):
         assert path.read_bytes() == b"%d" % number
 
 
 def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_path):
-    made = Cluster(tmp_path / "state", tmp_path / "mnt")
+    instance = Cluster(tmp_path / "state", tmp_path / "mnt")
     options = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 16)
     image = Image(tmp_path / "meta", META_BYTES)
     accepted = []
@@ -231,7 +235,7 @@ def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_
     def add_files():
         """Add small files; return how long a refusal took, or None if there was none."""
         for _ in range(50):
-            path, began = made.mount / f"name-{len(accepted)}", time.monotonic()
+            path, began = instance.mount / f"name-{len(accepted)}", time.monotonic()
             try:
                 path.write_bytes(path.name.encode())
             except OSError as error:
@@ -241,38 +245,38 @@ def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_
         return None
 
     try:
-        made.up(*options)
-        stop(made, "meta1")
+        instance.up(*options)
+        stop(instance, "meta1")
         for part in ("wal", "state"):
-            move(made.state / "meta1" / part, image.mount / part)
-        made.up(*options)
+            move(instance.state / "meta1" / part, image.mount / part)
+        instance.up(*options)
         assert add_files() is None
         filler = image.fill()
         assert until(add_files, seconds=10 * LENIENT, what="a write is refused") < 1 * LENIENT
         until(
-            lambda: any("meta1 is full" in problem for problem in made.status()["problems"]),
+            lambda: any("meta1 is full" in problem for problem in instance.status()["problems"]),
             seconds=10 * LENIENT, what="the status names the disk",
         )  # fmt: skip
         for _ in range(25):
             accepted.pop(0).unlink()
             image.fill()  # the other program takes whatever becomes free
-        cfs("umount", made.mount)
-        made.kill("meta1")
-        until(lambda: not runs(made, "meta1"), seconds=30, what="meta1 has ended")
+        cfs("umount", instance.mount)
+        instance.kill("meta1")
+        until(lambda: not runs(instance, "meta1"), seconds=30, what="meta1 has ended")
         image.fill()
-        made.up(*options)
+        instance.up(*options)
         accepted.pop(0).unlink()
-        assert not (made.mount / "name-0").exists()
+        assert not (instance.mount / "name-0").exists()
         assert [path.read_text() for path in accepted] == [path.name for path in accepted]
         filler.unlink()
         until(lambda: add_files() is None, seconds=10 * LENIENT, what="writes work again")
     finally:
-        made.down()
+        instance.down()
         image.remove()
 
 
-def _said_full(cluster):
-    """The status names the disk, and no shard is led there."""
+def _reported_full(cluster):
+    """Return whether the status reports meta3's disk as full and meta3 leads no group."""
     status = cluster.status()
     if not any("disk of metadata node meta3 is full" in p for p in status["problems"]):
         return False

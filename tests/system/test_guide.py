@@ -1,8 +1,8 @@
-"""The guide for three machines, and the example of two sites, do what they say to the letter.
+"""The three-machine guide and the two-site example work exactly as written.
 
-Their lines run as they stand, on machines of their own: a network, processes and a file system
-each, the last an overlay on this machine's. What every machine installs is installed once.
-`systemctl` is a stand-in that starts what an installed unit would.
+Their commands run unmodified on emulated machines, each with its own network, process and mount
+namespaces, and an overlay of the host's root. The installation steps common to all machines run
+once. `systemctl` is a stand-in that starts the command of an installed unit.
 """
 
 import contextlib
@@ -24,15 +24,15 @@ TOP = Path(__file__).parents[2]
 GUIDE = TOP / "docs/install.md"
 SITES = TOP / "examples/two_sites.md"
 SOURCES = ("cfs", "docs", "examples", "man", "packaging")
-PATIENCE_S = 120
+TIMEOUT_S = 120
 UNREACHABLE = re.compile("NewConnectionError|name resolution|ConnectTimeout|ProxyError")
-SURROUNDINGS = {
+ENVIRONMENT = {
     **{k: v for k, v in os.environ.items() if not k.startswith(("CFS", "PYTHON", "XDG"))},
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "DEBIAN_FRONTEND": "noninteractive",
     "PIP_CONSTRAINT": "/mnt/requirements.lock",
     "PIP_DISABLE_PIP_VERSION_CHECK": "1",
-    "PIP_NO_COMPILE": "1",  # all of it takes longer than what is used
+    "PIP_NO_COMPILE": "1",  # compiling everything is slower than compiling on demand
 }
 
 SYSTEMCTL = """#!/bin/sh
@@ -57,12 +57,12 @@ exec chroot root sh -c "cd /mnt; exec sleep infinity"
 
 
 class Machine:
-    """A machine whose files lie on top of `lower`; it ends with its first process."""
+    """An emulated machine on an overlay of `lower`; it stops when its init process exits."""
 
     def __init__(self, files, lower, package, *, inside=(), hosts=""):
         self.files = files
         files.mkdir()
-        sh("mount", "-t", "tmpfs", "tmpfs", files)  # an overlay can be no layer of another one
+        sh("mount", "-t", "tmpfs", "tmpfs", files)  # an overlay cannot be another's upper layer
         for name in ("work", "root", "upper/etc", "upper/var/lib/cfs", "upper/usr/local/sbin"):
             (files / name).mkdir(parents=True)
         (files / "upper/etc/hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
@@ -70,23 +70,23 @@ class Machine:
         stand_in = files / "upper/usr/local/sbin/systemctl"
         stand_in.write_text(SYSTEMCTL)
         stand_in.chmod(0o755)
-        words = ["setpriv", "--pdeathsig", "KILL", *inside, "unshare", "--mount", "--propagation",
+        args = ["setpriv", "--pdeathsig", "KILL", *inside, "unshare", "--mount", "--propagation",
                  "private", "--pid", "--fork", "--kill-child",
                  "sh", "-c", BEGIN, "sh", files, lower, package]  # fmt: skip
         self._first = subprocess.Popen(
-            list(map(str, words)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+            list(map(str, args)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
         if self._first.stdout.readline() != "ready\n":
             pytest.skip(f"needs an overlay of /: {self._first.stderr.read()}")
         children = Path(f"/proc/{self._first.pid}/task/{self._first.pid}/children")
         self._pid = children.read_text().strip()
 
-    def type(self, line, answer="", *, check=True):
-        """Run a line of the guide, give what it says; `answer` is typed when it asks."""
+    def type(self, line, stdin="", *, check=True):
+        """Run a guide command with `stdin` as its input, and return its output."""
         done = subprocess.run(
             ["nsenter", "-t", self._pid, "-m", "-n", "-p", "-r", "-w", "sh", "-c", line],
-            input=answer, capture_output=True, text=True, timeout=PATIENCE_S, check=False,
-            env=SURROUNDINGS,
+            input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+            env=ENVIRONMENT,
         )  # fmt: skip
         if UNREACHABLE.search(done.stderr):
             pytest.skip("needs a package index")
@@ -98,13 +98,13 @@ class Machine:
         return "".join(f"\n{log.name}: {log.read_text()[-2000:]}" for log in logs)
 
     def end(self):
-        """End all its processes; its files stay."""
+        """Kill the machine's processes and keep its files."""
         self._first.kill()
         self._first.wait()
 
 
 def build(base):
-    """Make the package from a source archive alone, and that of copies: no older build is in it."""
+    """Build the wheel from an sdist of copied sources, so no stale build output gets in."""
     package, source = base / "package", base / "source"
     for name in SOURCES:
         ignored = shutil.ignore_patterns("__pycache__")
@@ -121,13 +121,13 @@ def build(base):
 
 
 def lines_of(page):
-    """Give what is typed, and on which machines."""
+    """Return (machine names, command) for each command line of a page."""
     return re.findall(r"^    ([abc]+)# (.*)$", page.read_text(), re.MULTILINE)
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    """Install what every machine does; give the package and the files on top of this machine's."""
+    """Run the common installation steps; yield the package and the resulting overlay layer."""
     base = tmp_path_factory.mktemp("installed") / "image"
     base.mkdir()
     with Guard(Wires(()).space(""), base):
@@ -144,7 +144,7 @@ def installed(tmp_path_factory):
 
 @contextlib.contextmanager
 def running(names, installed, base):
-    """Give machines by their names."""
+    """Start emulated machines and yield them by name."""
     package, upper = installed
     base.mkdir()
     wires = Wires(names)
@@ -160,28 +160,28 @@ def running(names, installed, base):
         yield machines
 
 
-def test_it_makes_a_cluster_in_fifteen_commands(installed, tmp_path):
+def test_the_guide_creates_a_cluster_in_fifteen_commands(installed, tmp_path):
     lines = lines_of(GUIDE)
     assert sum(len(machines) for machines, _ in lines) <= 15
     with running(("a", "b", "c"), installed, tmp_path / "machines") as machines:
-        said = ""
+        output = ""
         for name, line in lines:
             if name != "abc":
-                said = machines[name].type(line, said)
+                output = machines[name].type(line, output)
         assert_usable(machines)
 
 
 def test_two_sites_change_roles(installed, tmp_path):
     with running(("a", "b"), installed, tmp_path / "machines") as machines:
-        said = ""
+        output = ""
         for name, line in lines_of(SITES):
             if line == "cfs site list":  # within a minute, the page says
                 until(
                     lambda: machines["b"].type("cat /cfs/hello", check=False) == "written at a\n",
                     seconds=60, what=lambda: machines["b"].type("cfs site status", check=False),
                 )  # fmt: skip
-            said = machines[name].type(line, said)
-        assert said == "written at a\nwritten at b\n"
+            output = machines[name].type(line, output)
+        assert output == "written at a\nwritten at b\n"
 
 
 def assert_usable(machines):

@@ -1,4 +1,4 @@
-"""What an operator is told: where a file is, what happened, and a bundle that holds no secret."""
+"""Operator diagnostics: `cfs explain`, the event log, `top`, and secret-free debug bundles."""
 
 import base64
 import json
@@ -16,21 +16,21 @@ def admin(cluster):
 
 
 def explain(cluster, path):
-    """What `cfs explain` says of a path."""
+    """Return the JSON output of `cfs explain` for a path."""
     return json.loads(cfs("explain", path, "--json", "--dir", admin(cluster)).stdout)
 
 
 def events(cluster):
-    """What happened so far."""
-    said = cfs("admin", "events", "-n", "1000", "--json", "--dir", admin(cluster)).stdout
-    return [json.loads(line) for line in said.splitlines()]
+    """Return the cluster's event log."""
+    output = cfs("admin", "events", "-n", "1000", "--json", "--dir", admin(cluster)).stdout
+    return [json.loads(line) for line in output.splitlines()]
 
 
 def store_on_all(cluster, path):
-    """Write a file of which every storage node holds a part; give what `cfs explain` says of it.
+    """Write a file with fragments on every storage node and return its `cfs explain` output.
 
-    What compresses to little, or is written while the mount misses a node, lies as copies on two
-    nodes that chance picks.
+    This retries, because data that compresses well, or is written while the mount cannot reach a
+    node, is replicated to two random nodes instead.
     """
 
     def coded():
@@ -38,18 +38,18 @@ def store_on_all(cluster, path):
             file.write(os.urandom(1_200_000))
             file.flush()
             os.fsync(file)
-        told = explain(cluster, path)
-        return told if {row["form"] for row in told["segments"]} == {"2+1"} else None
+        report = explain(cluster, path)
+        return report if {row["form"] for row in report["segments"]} == {"2+1"} else None
 
-    return until(coded, seconds=20 * LENIENT, what="it is coded over all nodes")
+    return until(coded, seconds=20 * LENIENT, what="the file is erasure-coded over all nodes")
 
 
 def test_a_file_is_explained(cluster):
     path = cluster.mount / "explained"
-    told = store_on_all(cluster, path)
-    assert told["size"] == 1_200_000
-    assert told["survives"] == 1
-    assert sum(row["bytes"] for row in told["segments"]) == told["bytes"]["chunk"]
+    report = store_on_all(cluster, path)
+    assert report["size"] == 1_200_000
+    assert report["survives"] == 1
+    assert sum(row["bytes"] for row in report["segments"]) == report["bytes"]["chunk"]
     with path.open("r+b") as file:
         file.write(b"dirty")
         file.flush()
@@ -57,29 +57,29 @@ def test_a_file_is_explained(cluster):
         assert any(h["name"] == "client" and "open" in h["holds"] for h in holds)
     cluster.kill("storage2", signal.SIGSTOP)
     try:
-        told = explain(cluster, path)
-        assert told["slow"]["storage2"] is None
-        assert told["survives"] == 0
-        shown = cfs("explain", path, "--dir", admin(cluster)).stdout
-        assert "storage2 does not answer" in shown
-        assert "missing" in shown
+        report = explain(cluster, path)
+        assert report["slow"]["storage2"] is None
+        assert report["survives"] == 0
+        text = cfs("explain", path, "--dir", admin(cluster)).stdout
+        assert "storage2 does not answer" in text
+        assert "missing" in text
 
         def is_down():
             return any("storage2: in -> down" in e["text"] for e in events(cluster))
 
-        until(is_down, seconds=20 * LENIENT, what="the event log tells of the node")
+        until(is_down, seconds=20 * LENIENT, what="the event log reports the node as down")
     finally:
         cluster.kill("storage2", signal.SIGCONT)
 
 
-def test_the_status_promises_what_explain_finds(cluster):
+def test_status_and_explain_agree_on_fault_tolerance(cluster):
     path = cluster.mount / "promised"
     store_on_all(cluster, path)
 
-    def promised(health, storage, metadata, *sentences):
-        """Wait until the status says so, and see that the file survives as much."""
+    def expect_status(health, storage, metadata, *sentences):
+        """Wait for the expected status, and check that the file tolerates as many losses."""
 
-        def told():
+        def reported():
             seen["status"] = status = cluster.status()
             text = "\n".join(status["problems"])
             survives = {"storage_nodes": storage, "metadata_nodes": metadata}
@@ -88,30 +88,30 @@ def test_the_status_promises_what_explain_finds(cluster):
             )
 
         seen = {}
-        until(told, seconds=10 * LENIENT, what=lambda: (health, seen["status"]["problems"]))
+        until(reported, seconds=10 * LENIENT, what=lambda: (health, seen["status"]["problems"]))
         assert explain(cluster, path)["survives"] == storage
 
-    promised("ok", 1, 1)
-    away = ("storage3", "meta3")
-    for name in away:
+    expect_status("ok", 1, 1)
+    offline = ("storage3", "meta3")
+    for name in offline:
         cluster.kill(name, signal.SIGSTOP)
     try:
-        promised(
+        expect_status(
             "degraded", 0, 0, "placement groups survive no further loss: start storage3",
             "survive no further loss of a metadata node: start meta3",
         )  # fmt: skip
     finally:
-        for name in away:
+        for name in offline:
             cluster.kill(name, signal.SIGCONT)
-    promised("ok", 1, 1)
+    expect_status("ok", 1, 1)
 
 
-def test_events_are_numbered_and_tell_of_what_was_done(cluster):
+def test_events_are_numbered_consecutively_and_cover_all_kinds(cluster):
     cfs("node", "token", "--dir", admin(cluster), "--role", "client")
-    found = events(cluster)
-    numbers = [e["number"] for e in found]
+    logged = events(cluster)
+    numbers = [e["number"] for e in logged]
     assert numbers == list(range(numbers[0], numbers[0] + len(numbers)))
-    kinds = {e["kind"] for e in found}
+    kinds = {e["kind"] for e in logged}
     assert {"cluster", "leader", "join", "node", "config"} <= kinds
 
 
@@ -119,7 +119,7 @@ def test_no_secret_is_in_a_debug_bundle(cluster, tmp_path):
     token = cfs("node", "token", "--dir", admin(cluster), "--role", "client").stdout.strip()
     log = cluster.state / "meta1" / "log" / "node.log"
     with log.open("a") as file:
-        file.write(f"event=somebody_was_careless token={token}\n")
+        file.write(f"event=token_leaked token={token}\n")
     out = tmp_path / "bundle.tar.gz"
     cfs("debug", "bundle", "--dir", admin(cluster), "--out", out)
     secrets = secrets_of(cluster) | {token.encode(), token.encode()[:60]}
@@ -138,8 +138,8 @@ def test_no_secret_is_in_a_debug_bundle(cluster, tmp_path):
 
 
 def secrets_of(cluster):
-    """Every key that lies below the state directory, as bytes and as people write them."""
-    found = set()
+    """Return every key below the state directory, in raw and text encodings."""
+    secrets = set()
     for path in cluster.state.rglob("*"):
         if path.suffix not in (".pem", ".key") or not path.is_file():
             continue
@@ -147,13 +147,13 @@ def secrets_of(cluster):
         for body in re.findall(
             rb"-----BEGIN [A-Z ]*PRIVATE KEY-----\n(.*?)-----END", data, re.DOTALL
         ):
-            found |= {line for line in body.splitlines() if len(line) > 20}
+            secrets |= {line for line in body.splitlines() if len(line) > 20}
         if path.suffix == ".key":
-            found |= {data, data.hex().encode(), base64.b64encode(data)}
-    return found
+            secrets |= {data, data.hex().encode(), base64.b64encode(data)}
+    return secrets
 
 
-def test_top_shows_who_asks_for_what(cluster):
+def test_top_shows_requests_by_client_and_method(cluster):
     folder = cluster.mount / "busy"
     folder.mkdir(exist_ok=True)
 
@@ -161,9 +161,9 @@ def test_top_shows_who_asks_for_what(cluster):
         for number in range(50):
             (folder / f"f{number}").write_bytes(b"x" * 100_000)
             (folder / f"f{number}").unlink()
-        told = json.loads(cfs("admin", "top", "--json", "--dir", admin(cluster)).stdout)
-        clients = {row["key"]: row for row in told["client"]}
-        methods = {row["key"] for row in told["method"]}
+        report = json.loads(cfs("admin", "top", "--json", "--dir", admin(cluster)).stdout)
+        clients = {row["key"]: row for row in report["client"]}
+        methods = {row["key"] for row in report["method"]}
         return "client" in clients and clients["client"]["ops"] > 0 and "raft.messages" in methods
 
     until(seen, seconds=20 * LENIENT, what="the mount shows among the clients")

@@ -1,4 +1,4 @@
-"""Keys are replaced while the cluster works; what was stored and saved before stays readable."""
+"""Keys are rotated on a running cluster, and earlier data and backups stay readable."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def events(done):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-def test_another_master_key_takes_the_place_of_the_first(cluster, tmp_path):
+def test_the_master_key_can_be_replaced(cluster, tmp_path):
     admin = ("--dir", cluster.state / "admin")
     (cluster.mount / "before").write_bytes(CONTENT)
     cfs("admin", "backup", tmp_path / "bk", "--with-key", cluster.state / "meta1", *admin)
@@ -24,7 +24,7 @@ def test_another_master_key_takes_the_place_of_the_first(cluster, tmp_path):
     keys = {(cluster.state / name / "master.key").read_bytes() for name in cluster.nodes("meta")}
     assert len(keys) == 1
     assert first not in keys
-    # the mount's session goes on, and everything that needs secrets works
+    # the mount's session continues, and everything that needs secrets works
     (cluster.mount / "after").write_bytes(CONTENT[::-1])
     cfs("key", "rotate", *admin)
     with cluster.mounted(tmp_path / "other") as other:
@@ -37,7 +37,7 @@ def test_another_master_key_takes_the_place_of_the_first(cluster, tmp_path):
     assert (tmp_path / "old" / "master.key").read_bytes() == first
 
 
-def test_what_older_keys_have_sealed_is_sealed_anew(cluster, tmp_path):
+def test_data_under_older_keys_is_reencrypted(cluster, tmp_path):
     admin = ("--dir", cluster.state / "admin")
     cfs("admin", "upgrade", "finish", *admin)
     files = {"large": CONTENT, "small": CONTENT[:900], "gone": CONTENT[1:9000]}
@@ -52,7 +52,7 @@ def test_what_older_keys_have_sealed_is_sealed_anew(cluster, tmp_path):
     assert end["result"]["chunks"] >= 3
     assert end["result"]["retired_keys"] >= 1
     (cluster.mount / "later").write_bytes(CONTENT[::-1])  # by a mount that knew the older keys
-    with cluster.mounted(tmp_path / "fresh") as fresh:  # it has the new key alone
+    with cluster.mounted(tmp_path / "fresh") as fresh:  # this mount has only the new key
         assert (fresh / "large").read_bytes() == CONTENT
         assert (fresh / "later").read_bytes() == CONTENT[::-1]
         for name, data in files.items():

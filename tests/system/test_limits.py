@@ -1,4 +1,4 @@
-"""The limits of the full system: each is reached, and what is beyond answers its errno."""
+"""Each file system limit can be reached, and exceeding it returns the right errno."""
 
 import concurrent.futures
 import errno
@@ -24,7 +24,7 @@ DENSE_BYTES = full(64 << 30, 640 << 20)
 META_GROWTH = full(160 << 20, 64 << 20)
 CLIENT_GROWTH = full(96 << 20, 64 << 20)
 OPEN_FILE_BYTES = 5 << 10
-"""What an open file may cost the client's process, its inode included."""
+"""Client memory allowed per open file, including its inode."""
 
 
 def refuses(number, call, *arguments, **options):
@@ -46,7 +46,7 @@ def test_a_file_of_sixteen_tebibytes(cluster):
         os.fsync(fd)
         assert os.fstat(fd).st_size == SIZE_MAX
         assert os.fstat(fd).st_blocks < 100
-        assert os.pwrite(fd, b"over the end", SIZE_MAX - 4) == 4, "as much as there is room for"
+        assert os.pwrite(fd, b"over the end", SIZE_MAX - 4) == 4, "a short write up to the limit"
         refuses(errno.EFBIG, os.pwrite, fd, b"x", SIZE_MAX)
         refuses(errno.EFBIG, os.ftruncate, fd, SIZE_MAX + 1)
         refuses(errno.EFBIG, os.posix_fallocate, fd, SIZE_MAX - 1, 2)
@@ -81,13 +81,13 @@ def test_extended_attributes_as_large_as_linux_takes_them(cluster):
         os.setxattr(path, name, b"v")
     with pytest.raises(OSError, match="No space"):
         any(os.setxattr(path, name, b"v") for name in itertools.islice(names, 20))
-    assert set(listed) < set(os.listxattr(path)), "what there is can still be listed"
+    assert set(listed) < set(os.listxattr(path)), "existing attributes can still be listed"
     os.setxattr(path, listed[0], b"another")
     os.removexattr(path, listed[1])
     os.setxattr(path, listed[1], b"again")
 
 
-def test_as_many_links_as_there_may_be(cluster):
+def test_the_maximum_number_of_hard_links(cluster):
     base = cluster.mount / "linked"
     base.mkdir()
     (base / "0").touch()
@@ -105,13 +105,13 @@ def test_as_many_links_as_there_may_be(cluster):
 
 
 def test_a_directory_of_very_many_entries(cluster):
-    """Made, listed in bounded memory of client and metadata nodes, removed."""
+    """A huge directory is listed with bounded memory on the client and metadata nodes."""
     base = cluster.mount / "many"
     base.mkdir()
     start = time.monotonic()
     for number in range(ENTRIES):
         os.close(os.open(base / f"entry-{number:07}", os.O_CREAT | os.O_WRONLY))
-    made_s = time.monotonic() - start
+    created_s = time.monotonic() - start
     before = memory(cluster, "meta"), memory(cluster, "client")
     start = time.monotonic()
     with os.scandir(base) as entries:
@@ -127,7 +127,9 @@ def test_a_directory_of_very_many_entries(cluster):
             os.unlink(entry.path)  # noqa: PTH108
     base.rmdir()
     removed_s = time.monotonic() - start
-    print(f"{ENTRIES} entries: made {made_s:.1f} s, listed {listed_s:.1f}, removed {removed_s:.1f}")
+    print(
+        f"{ENTRIES} entries: made {created_s:.1f} s, listed {listed_s:.1f}, removed {removed_s:.1f}"
+    )
 
 
 OPENER = """
@@ -149,7 +151,7 @@ print("read", flush=True)
 
 
 def test_very_many_open_files(cluster):
-    """Held by several processes: a process may have fewer, and not every root may change that."""
+    """Several processes hold the files, because even root may be unable to raise its limit."""
     base = cluster.mount / "open"
     before = memory(cluster, "client")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -179,7 +181,7 @@ def test_very_many_open_files(cluster):
 
 
 def one_worker(base, number):
-    """Do one of everything."""
+    """Run one of each common operation in a private directory."""
     mine = base / f"w{number}"
     mine.mkdir()
     path = mine / "file"
@@ -210,8 +212,8 @@ def test_very_many_operations_at_once(cluster):
     assert len(os.listdir(base)) == CONCURRENT + 1  # noqa: PTH208
 
 
-def test_a_long_dense_file_is_cut_at_once(cluster):
-    """Its pages go in steps; what was cut off never comes back, and room is given back."""
+def test_truncating_a_large_dense_file_returns_immediately(cluster):
+    """Extent pages are freed incrementally; truncated data never reappears."""
     path = cluster.mount / "dense"
     piece = os.urandom(64 << 20)
     fd = os.open(path, os.O_RDWR | os.O_CREAT)
@@ -237,10 +239,10 @@ def test_a_long_dense_file_is_cut_at_once(cluster):
         os.fsync(fd)
     finally:
         os.close(fd)
-    room = 2 * len(piece)
+    limit = 2 * len(piece)
     until(
-        lambda: cluster.status()["bytes"]["logical"] < room,
+        lambda: cluster.status()["bytes"]["logical"] < limit,
         seconds=full(300, 60),
-        what="what was cut off is trimmed",
+        what="the truncated data is freed",
     )
     path.unlink()

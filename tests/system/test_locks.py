@@ -1,4 +1,4 @@
-"""Locks and ranges of files on two mounts, through the kernel's own calls."""
+"""File locks and byte-range operations across two mounts, through system calls."""
 
 # ruff: noqa: PTH123 -- system calls are what is tested
 
@@ -40,10 +40,10 @@ def files(pair, request):
     return [point / name for point in pair]
 
 
-def script(*words):
+def script(*args):
     """Run Python that prints a line for every step."""
     return subprocess.Popen(
-        [sys.executable, "-u", "-c", *map(str, words)], stdout=subprocess.PIPE, text=True
+        [sys.executable, "-u", "-c", *map(str, args)], stdout=subprocess.PIPE, text=True
     )
 
 
@@ -64,9 +64,9 @@ def test_byte_ranges_exclude_each_other_across_mounts(files):
         with pytest.raises(BlockingIOError):
             fcntl.lockf(other, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, 15)
         fcntl.lockf(other, fcntl.LOCK_EX | fcntl.LOCK_NB, 10, 0)
-        asked = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
+        query = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0)
         kind, _, start, length, _ = struct.unpack(
-            "hhqqi4x", fcntl.fcntl(other, fcntl.F_GETLK, asked)
+            "hhqqi4x", fcntl.fcntl(other, fcntl.F_GETLK, query)
         )
         assert (kind, start, length) == (fcntl.F_WRLCK, 10, 10)
         fcntl.lockf(one, fcntl.LOCK_UN, 5, 12)
@@ -78,7 +78,7 @@ def test_byte_ranges_exclude_each_other_across_mounts(files):
         fcntl.lockf(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_flocks_and_ofd_locks_go_with_the_last_close(files):
+def test_flocks_and_ofd_locks_are_released_by_the_last_close(files):
     take = (
         lambda file: fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB),
         lambda file: ofd(file, fcntl.F_WRLCK),
@@ -104,7 +104,7 @@ def test_flocks_and_ofd_locks_go_with_the_last_close(files):
             until(taken, seconds=5, what="the lock is kept after the last close")
 
 
-def test_a_blocked_lock_comes_when_the_holder_is_killed_and_goes_on_a_signal(files):
+def test_a_blocked_lock_is_granted_when_the_holder_dies_and_interrupted_by_a_signal(files):
     hold = "import fcntl,sys,time;f=open(sys.argv[1],'r+b');fcntl.{};print('held');time.sleep(60)"
     for lock in ("flock(f,2)", "lockf(f,2)"):
         holder = script(hold.format(lock), files[0])
@@ -131,7 +131,7 @@ def test_a_blocked_lock_comes_when_the_holder_is_killed_and_goes_on_a_signal(fil
         waiter.wait(timeout=10)
 
 
-def test_a_circle_of_two_mounts_is_refused(files):
+def test_a_deadlock_between_two_mounts_is_detected(files):
     want = (
         "import fcntl,sys\nf=open(sys.argv[1],'r+b')\nm,n=map(int,sys.argv[2:])\n"
         "fcntl.lockf(f,2,1,m)\nprint('held')\nsys.stdin.readline()\n"
@@ -148,16 +148,16 @@ def test_a_circle_of_two_mounts_is_refused(files):
     for process in both:
         process.stdin.write("go\n")
         process.stdin.flush()
-    said = [process.communicate(timeout=20)[0].strip() for process in both]
-    assert sorted(said) == sorted([str(errno.EDEADLK), "got"])
+    outputs = [process.communicate(timeout=20)[0].strip() for process in both]
+    assert sorted(outputs) == sorted([str(errno.EDEADLK), "got"])
 
 
 def test_sqlite_counts_right_from_two_mounts(pair):
     path = [point / "counted.db" for point in pair]
-    with sqlite3.connect(path[0]) as made:
-        made.execute("create table t (n integer)")
-        made.execute("insert into t values (0)")
-    made.close()
+    with sqlite3.connect(path[0]) as database:
+        database.execute("create table t (n integer)")
+        database.execute("insert into t values (0)")
+    database.close()
     errors = []
 
     def add(where):
@@ -210,7 +210,7 @@ def test_holes_are_punched_and_found(files):
 
 
 def test_ranges_are_the_same_bytes_on_both_mounts(files):
-    """What one mount writes, punches, extends, cuts and copies, both read."""
+    """Both mounts see each write, hole punch, extension, truncation and copy."""
     chance = random.Random(8)
     model = bytearray()
     opened = [os.open(path, os.O_RDWR) for path in files]
@@ -263,7 +263,7 @@ def test_copies_share_and_read_back(pair, files):
         assert os.fstat(copy.fileno()).st_size == len(want)
 
 
-def test_a_file_gets_its_name_late(pair):
+def test_a_tmpfile_can_be_linked(pair):
     fd = os.open(pair[0], os.O_TMPFILE | os.O_RDWR, 0o640)
     os.write(fd, b"unnamed")
     assert os.fstat(fd).st_nlink == 0

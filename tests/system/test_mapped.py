@@ -1,4 +1,4 @@
-"""mmap-write on the real mount: what msync or fsync answered survives, the rest in order or not."""
+"""Writes through mmap survive a crash once msync or fsync has returned."""
 
 import mmap
 import signal
@@ -38,7 +38,7 @@ CASES = (
 
 
 @pytest.mark.parametrize("crash", ["client", "servers", "all"])
-def test_what_was_synced_through_a_map_is_there(cluster, crash):
+def test_synced_mmap_writes_survive_a_crash(cluster, crash):
     top = cluster.mount / f"mapped-{crash}"
     top.mkdir()
     bases = {case: top / str(number) for number, case in enumerate(CASES)}
@@ -49,8 +49,8 @@ def test_what_was_synced_through_a_map_is_there(cluster, crash):
     writers = []
     try:
         for case, base in bases.items():
-            words = [sys.executable, "-c", WRITER, str(base), case]
-            writers.append(subprocess.Popen(words, stdout=subprocess.PIPE, text=True))
+            args = [sys.executable, "-c", WRITER, str(base), case]
+            writers.append(subprocess.Popen(args, stdout=subprocess.PIPE, text=True))
         for case, writer in zip(bases, writers, strict=True):
             for step in case.split():
                 assert writer.stdout.readline().strip() == step, case
@@ -67,7 +67,7 @@ def test_what_was_synced_through_a_map_is_there(cluster, crash):
     if crash == "servers":
         cfs("sync", top)
     for case, base in bases.items():
-        why = judge(case.split(), base, everything=crash == "servers")
+        why = find_violation(case.split(), base, everything=crash == "servers")
         assert why is None, f"{case}, crash of {crash}: {why}"
 
 
@@ -81,8 +81,8 @@ def _end(cluster, *, everything):
     subprocess.run(["umount", "-l", str(cluster.mount)], check=False, capture_output=True)
 
 
-def judge(steps, base, *, everything):
-    """Say what is there and must not be, or is lacking; None when all is well."""
+def find_violation(steps, base, *, everything):
+    """Describe how the state after a crash is invalid; None if it is allowed."""
     names = {p.name for p in base.iterdir()}
     named = next((s for s in steps if s in ("rename", "unlink")), None)
     sure = everything or any(s in ("fsync", "syncdir") for s in steps[steps.index(named):]) \
@@ -101,17 +101,17 @@ def judge(steps, base, *, everything):
             synced = True
     written = set(data[100:5000])
     if synced and OLD[0] in written:
-        return "what was synced through the map is lost"
+        return "a synced mmap write is lost"
     if everything and "later" in steps and set(data[200:300]) != {LATER[0]}:
         return "the last write through the map is lost"
     if not written <= {OLD[0], NEW[0], LATER[0]}:
-        return f"bytes that nobody wrote: {written}"
+        return f"bytes that were never written: {written}"
     if set(data[5000 : 3 * PAGE]) != {OLD[0]} or set(data[:100]) != {OLD[0]}:
         return "bytes beside the write have changed"
     return None
 
 
-def test_a_private_map_is_nobodys_business(cluster):
+def test_a_private_mapping_does_not_change_the_file(cluster):
     path = cluster.mount / "private"
     path.write_bytes(OLD * PAGE)
     with path.open("r+b") as file, mmap.mmap(

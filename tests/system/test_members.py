@@ -1,7 +1,7 @@
-"""A member that fails or means harm hurts only itself.
+"""A faulty or malicious cluster member harms only itself.
 
-Each test speaks with identities that the cluster itself gave, says what no command would say, and
-then looks whether others were hurt.
+Each test uses identities issued by the test cluster to send requests that no command would send,
+and then checks that other members are unaffected.
 """
 
 from __future__ import annotations
@@ -36,63 +36,68 @@ from tests.system.cluster import cfs, checked, run, until
 from tests.system.member import speak
 
 CONTENT = random.Random(27).randbytes(300_000)
-AT_ONCE_S = 20
-"""For what takes a moment, on a machine that does much else."""
-HELD_S = RECALL_S_MAX + AT_ONCE_S
+PROMPT_S = 20
+"""Timeout for operations that should be immediate; generous, for loaded machines."""
+HELD_S = RECALL_S_MAX + PROMPT_S
 
 
 def works(cluster, name):
-    """Have another client make a file, within a bound."""
-    run("touch", cluster.mount / name, timeout=AT_ONCE_S)
+    """Check that another client can create a file promptly."""
+    run("touch", cluster.mount / name, timeout=PROMPT_S)
 
 
-def test_what_is_too_long_for_the_log_stops_no_shard(cluster):
+def test_an_operation_too_large_for_the_log_does_not_stall_the_shard(cluster):
     value = meta.SetXattr(ino=ROOT_INO, name=b"user.long", value=bytes(8_388_000))
     link = meta.Create(parent=ROOT_INO, name=b"l", mode=0o120777, uid=0, gid=0,
                        target=bytes(8_388_000))  # fmt: skip
 
-    async def story(client):
+    async def scenario(client):
         reply = await client.mutate(0, value)
         assert reply.results[0].error[1] == errno.E2BIG
         with pytest.raises(CfsError) as refusal:
             await client.mutate(0, link, first_seq=2)
         assert refusal.value.errno == errno.E2BIG
 
-    speak(story, cluster.join("long"))
+    speak(scenario, cluster.join("long"))
     works(cluster, "after")
 
 
-def test_a_storage_node_replaces_nothing_sound_on_another(cluster):
+def test_a_storage_node_cannot_replace_intact_fragments_on_another(cluster):
     path = cluster.mount / "stored"
     path.write_bytes(CONTENT)
     run("sync", path)
 
-    async def story(storage):
+    async def scenario(storage):
         listed, _ = await storage.call("storage2", "store.list", store.ListFragments())
         refused = 0
-        for one in listed.fragments:
+        for fragment in listed.fragments:
             request = store.PutFragment(
-                segment=one.segment, index=one.index, data=one.data, parity=one.parity,
-                segment_length=one.segment_length, repair=True, replace=True,
-            )  # fmt: skip
+                segment=fragment.segment,
+                index=fragment.index,
+                data=fragment.data,
+                parity=fragment.parity,
+                segment_length=fragment.segment_length,
+                repair=True,
+                replace=True,
+            )
             with pytest.raises(Refused):
-                await storage.call("storage2", "store.put", request, bytes(one.length))
+                await storage.call("storage2", "store.put", request, bytes(fragment.length))
             refused += 1
         return refused
 
-    assert speak(story, cluster.state / "storage1")
+    assert speak(scenario, cluster.state / "storage1")
     with cluster.mounted(cluster.state.parent / "fresh", name="fresh") as fresh:
         assert (fresh / "stored").read_bytes() == CONTENT
 
 
-def test_what_the_root_group_says_is_believed_of_metadata_nodes_only(cluster):
-    """Another's certificate is as good, and its holder may stand in the way of the addresses."""
+def test_only_metadata_nodes_are_trusted_to_answer_root_requests(cluster):
+    """Other members also have valid certificates and could intercept a node's address."""
 
-    async def story(storage, client):
-        heard = []
+    async def scenario(storage, client):
+        received = []
 
         def answer(_context, request, _payload):
-            heard.append(request)
+            received.append(request)
             return root.GetMapReply(map=client.process.view.map, root_leader=1)
 
         listener = await storage.process.transport.listen("127.0.0.1", 0)
@@ -107,21 +112,21 @@ def test_what_the_root_group_says_is_believed_of_metadata_nodes_only(cluster):
                     "127.0.0.1", listener.port, "root.map", root.GetMap(), timeout_s=5
                 )
             nursery.cancel_scope.cancel()
-        assert not heard
+        assert not received
 
-    speak(story, cluster.state / "storage1", cluster.join("joins"))
+    speak(scenario, cluster.state / "storage1", cluster.join("joins"))
 
 
-def test_a_session_is_its_members_alone(cluster):
-    """Nobody ends it, speaks for it, or takes one that is yet to be given."""
+def test_only_its_owner_can_use_a_session(cluster):
+    """Another member cannot end or use a session, or claim an id not yet issued."""
 
-    async def story(owner, reader):
+    async def scenario(owner, reader):
         session = await owner.begin()
         request = meta.Lock(ino=ROOT_INO, owner=5, kind=int(meta.LockKind.WRITE), start=7, end=7)
         await owner.mutate(0, request)
         ours = meta.Mutate(shard=0, session=session, first_seq=9, acked=1, ops=())
         renew = meta.Renew(session=session, shards=(0,), end=True)
-        for method, asked in (
+        for method, message in (
             ("meta.renew", renew),
             ("meta.mutate", ours),
             ("meta.session", meta.OpenSession(shard=0, session=session)),
@@ -130,26 +135,26 @@ def test_a_session_is_its_members_alone(cluster):
             ("meta.getattr", meta.GetAttr(shard=0, session=session, ino=ROOT_INO, lease=1)),
         ):
             with pytest.raises(Refused):
-                await reader.shard(0, method, asked)
-        asked = meta.GetLock(shard=0, session=0, ino=ROOT_INO, owner=6, start=7, end=7,
+                await reader.shard(0, method, message)
+        message = meta.GetLock(shard=0, session=0, ino=ROOT_INO, owner=6, start=7, end=7,
                              kind=int(meta.LockKind.WRITE))  # fmt: skip
-        assert (await owner.shard(0, "meta.getlock", asked)).holder.session == session
+        assert (await owner.shard(0, "meta.getlock", message)).holder.session == session
 
-    speak(story, cluster.join("owner"), cluster.join("reads", role="reader"))
+    speak(scenario, cluster.join("owner"), cluster.join("reads", role="reader"))
 
 
-def test_who_never_answers_a_recall_holds_nobody_up_for_long(cluster):
-    """A reader has looked at the root directory, renews its session, and lets a recall lie."""
+def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
+    """A reader holds a lease on the root, keeps renewing, and ignores the recall."""
 
-    async def story(reader):
+    async def scenario(reader):
         reader.answers = False
         session = await reader.begin()
-        look = meta.GetAttr(shard=0, session=session, ino=ROOT_INO, lease=int(meta.Lease.READ))
-        assert (await reader.shard(0, "meta.getattr", look)).lease & meta.Lease.READ
+        request = meta.GetAttr(shard=0, session=session, ino=ROOT_INO, lease=int(meta.Lease.READ))
+        assert (await reader.shard(0, "meta.getattr", request)).lease & meta.Lease.READ
 
         async def renew():
             while True:
-                with contextlib.suppress(CfsError):  # it is shut out in the end
+                with contextlib.suppress(CfsError):  # the session is eventually evicted
                     await reader.shard(0, "meta.renew", meta.Renew(session=session, shards=(0,)))
                 await trio.sleep(1)
 
@@ -160,15 +165,15 @@ def test_who_never_answers_a_recall_holds_nobody_up_for_long(cluster):
             nursery.cancel_scope.cancel()
         assert reader.recalls
 
-    speak(story, cluster.join("silent", role="reader"))
+    speak(scenario, cluster.join("silent", role="reader"))
 
 
-@pytest.mark.parametrize(("name", "tells"), [("client", True), ("meta1", False)])
-def test_who_may_not_tell_access_times_keeps_none(cluster, name, tells):
-    """The job that merges two sites is a metadata node's client, and it reads for long."""
+@pytest.mark.parametrize(("name", "reports"), [("client", True), ("meta1", False)])
+def test_a_member_that_may_not_report_atimes_does_not_track_them(cluster, name, reports):
+    """The failback job is a client on a metadata node, and reads for a long time."""
     (cluster.mount / "read").write_bytes(CONTENT)
 
-    async def story(member):
+    async def scenario(member):
         async with trio.open_nursery() as nursery:
             files = await connect(member.process, nursery, lambda _files: None, beside=True)
             ino = (await files.lookup(ROOT_INO, b"read")).ino
@@ -176,69 +181,69 @@ def test_who_may_not_tell_access_times_keeps_none(cluster, name, tells):
             assert await files.read(handle, 0, len(CONTENT)) == CONTENT
             await files.client.access_times.tell(files.client.deadline())
             await files.release(handle)
-            assert files.client.access_times.kept == tells
+            assert files.client.access_times.kept == reports
             nursery.cancel_scope.cancel()
 
-    speak(story, cluster.state / name)
+    speak(scenario, cluster.state / name)
 
 
-def test_who_renews_while_it_is_shut_out_keeps_nothing(cluster):
-    """It asks for eight certificates at a time, until it hears that it may not."""
+def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
+    """The member requests eight certificates at a time until it is refused."""
 
-    async def story(thief):
-        given = []
+    async def scenario(thief):
+        issued = []
 
         async def renew():
             with contextlib.suppress(CfsError):
                 for _ in range(1000):
                     key = new_key()
-                    asked = root.RenewCertificate(csr=make_request(key))
-                    reply = await thief.root("root.renew", asked)
-                    given.append(Identity(key, reply.certificate, reply.ca_bundle))
+                    request = root.RenewCertificate(csr=make_request(key))
+                    reply = await thief.root("root.renew", request)
+                    issued.append(Identity(key, reply.certificate, reply.ca_bundle))
 
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(renew)
             await trio.sleep(0.5)
-            words = ("--name", "thief", "--role", "client", "--dir", cluster.state / "admin")
-            await trio.to_thread.run_sync(cfs, "node", "revoke", *words)
+            args = ("--name", "thief", "--role", "client", "--dir", cluster.state / "admin")
+            await trio.to_thread.run_sync(cfs, "node", "revoke", *args)
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
-        return given
+        return issued
 
-    given = speak(story, cluster.join("thief"))
-    assert given
+    issued = speak(scenario, cluster.join("thief"))
+    assert issued
     assert "thief" not in cfs("node", "list", "--dir", cluster.state / "admin").stdout
 
-    async def told(member):
-        return [identity for identity in given if not member.process.view.refused(
+    async def still_valid(member):
+        return [identity for identity in issued if not member.process.view.refused(
             identity.subject.serial)]  # fmt: skip
 
-    assert speak(told, cluster.join("looks")) == []
+    assert speak(still_valid, cluster.join("looks")) == []
 
 
-def test_a_certificate_that_is_on_no_record_can_be_shut_out(cluster):
-    """Who had the authority's key has made it."""
+def test_an_unrecorded_certificate_can_be_revoked(cluster):
+    """A certificate issued with a stolen CA key is not in the cluster's records."""
 
-    async def story(admin):
-        asked = root.Admin(command="revoke", arguments={"serial": "1234abcd"})
-        await admin.root("root.admin", asked)
+    async def scenario(admin):
+        request = root.Admin(command="revoke", arguments={"serial": "1234abcd"})
+        await admin.root("root.admin", request)
         await admin.process.view.refresh()
         return admin.process.view.refused(0x1234ABCD)
 
-    assert speak(story, cluster.state / "admin")
+    assert speak(scenario, cluster.state / "admin")
 
 
-def test_lengths_on_a_disk_do_not_tell_which_public_file_is_stored(cluster):
+def test_stored_chunk_lengths_do_not_identify_a_known_file(cluster):
     public = random.Random(12).randbytes(3 << 20)
     (cluster.mount / "public").write_bytes(public)
     run("sync", cluster.mount / "public")
     lengths = set()
     for volume in cluster.state.glob("storage*/disk/*.volume"):
         stored = volume.read_bytes()
-        for found in re.finditer(re.escape(container.MAGIC), stored):
+        for match in re.finditer(re.escape(container.MAGIC), stored):
             with contextlib.suppress(Corrupt):
-                rows = container.parse_table(memoryview(stored)[found.start() :])
+                rows = container.parse_table(memoryview(stored)[match.start() :])
                 lengths |= {row.raw for row in rows}
     expected = set(chunking.cut(public)) - {chunking.CHUNK_BYTES_MAX}
     assert len(expected) > 10
@@ -246,45 +251,45 @@ def test_lengths_on_a_disk_do_not_tell_which_public_file_is_stored(cluster):
     assert len(expected & lengths) < 3
 
 
-def test_a_name_is_one_members(cluster, tmp_path):
+def test_member_names_are_unique(cluster, tmp_path):
     admin = cluster.state / "admin"
     cluster.join("twin")
     token = cfs("node", "token", "--dir", admin, "--role", "client").stdout.strip()
-    words = ("node", "join", "--token", token, "--dir", tmp_path / "second", "--name", "twin")
-    assert "cfs node revoke --name twin" in cfs(*words, check=False).stderr
+    args = ("node", "join", "--token", token, "--dir", tmp_path / "second", "--name", "twin")
+    assert "cfs node revoke --name twin" in cfs(*args, check=False).stderr
 
 
-def test_a_token_needs_no_command_line_and_can_be_called_back(cluster, tmp_path):
+def test_a_token_can_be_read_from_a_file_and_revoked(cluster, tmp_path):
     admin = ("--dir", cluster.state / "admin")
     for name in ("used", "late"):
         (tmp_path / name).write_text(cfs("node", "token", *admin, "--role", "client").stdout)
 
     def join(name):
-        words = ("--token-file", tmp_path / name, "--dir", tmp_path / f"{name}.d", "--name", name)
-        return cfs("node", "join", *words, check=False)
+        args = ("--token-file", tmp_path / name, "--dir", tmp_path / f"{name}.d", "--name", name)
+        return cfs("node", "join", *args, check=False)
 
     checked(join("used"))
     cfs("node", "tokens", "--revoke", "all", *admin)
     assert join("late").returncode
 
 
-def test_a_mount_gives_no_other_machine_root_here(cluster):
+def test_mounts_are_nosuid_and_nodev_by_default(cluster):
     both = os.ST_NOSUID | os.ST_NODEV
     assert os.statvfs(cluster.mount).f_flag & both == both
 
 
-def test_what_lies_on_a_disk_is_its_nodes_alone(cluster):
-    """A disk may have a place of its own, where no directory above keeps others out."""
+def test_disk_files_are_accessible_only_to_their_owner(cluster):
+    """A disk may be mounted where no parent directory restricts access."""
     for disk in cluster.state.glob("storage*/disk"):
-        there = [disk, *disk.rglob("*")]
-        assert disk / "index" in there
-        assert not [path for path in there if stat.S_IMODE(path.stat().st_mode) & 0o077]
+        paths = [disk, *disk.rglob("*")]
+        assert disk / "index" in paths
+        assert not [path for path in paths if stat.S_IMODE(path.stat().st_mode) & 0o077]
 
 
-def test_one_member_takes_nothing_that_others_need(cluster):
-    """Long lists and many connections are refused to who asks, and nobody else notices."""
+def test_one_member_cannot_exhaust_shared_resources(cluster):
+    """Oversized lists and excess connections are refused without affecting other clients."""
 
-    async def story(client):
+    async def scenario(client):
         inos = tuple(range(1 << 40, (1 << 40) + 900_000))
         with pytest.raises(FsError) as refusal:
             await client.mutate(0, meta.Release(inos=inos))
@@ -298,24 +303,24 @@ def test_one_member_takes_nothing_that_others_need(cluster):
             works(cluster, "meanwhile")
             nursery.cancel_scope.cancel()
 
-    speak(story, cluster.join("greedy"))
+    speak(scenario, cluster.join("greedy"))
 
 
-def test_what_is_lost_is_shut_out_and_the_rest_is_said(cluster):
+def test_node_lost_revokes_the_member_and_lists_the_remaining_steps(cluster):
     admin = cluster.state / "admin"
     thief = cluster.join("stolen")
     with cluster.mounted(cluster.state.parent / "theirs", name="stolen") as theirs:
-        assert run("ls", theirs, timeout=AT_ONCE_S)
-        said = cfs("node", "lost", "stolen", "--dir", admin, "--json").stdout
+        assert run("ls", theirs, timeout=PROMPT_S)
+        output = cfs("node", "lost", "stolen", "--dir", admin, "--json").stdout
 
-        def refused():  # what was cached is good for three seconds more
-            return "Permission denied" in run("ls", theirs, check=False, timeout=AT_ONCE_S).stderr
+        def refused():  # cached data stays valid for three more seconds
+            return "Permission denied" in run("ls", theirs, check=False, timeout=PROMPT_S).stderr
 
-        until(refused, seconds=AT_ONCE_S, what="who is shut out hears so, and does not wait")
-    told = json.loads(said)
-    assert (told["name"], told["role"]) == ("stolen", "client")
-    assert "1 certificates" in told["done"][0]
-    assert any("cfs key rotate --reseal" in text for text in told["remains"])
+        until(refused, seconds=PROMPT_S, what="the revoked client gets an error instead of waiting")
+    report = json.loads(output)
+    assert (report["name"], report["role"]) == ("stolen", "client")
+    assert "1 certificates" in report["done"][0]
+    assert any("cfs key rotate --reseal" in text for text in report["remains"])
     assert cfs("mount", "--dir", thief, cluster.state.parent / "no", check=False).returncode
     again = cfs("node", "lost", "stolen", "--role", "client", "--dir", admin).stdout
     assert "done: 0 certificates" in again
@@ -329,7 +334,7 @@ def test_what_is_lost_is_shut_out_and_the_rest_is_said(cluster):
     works(cluster, "still")
 
 
-def test_a_mount_reads_what_was_sealed_with_a_later_key(cluster, tmp_path):
+def test_a_mount_reads_data_encrypted_with_a_newer_key(cluster, tmp_path):
     cfs("key", "rotate", "--dir", cluster.state / "admin")
     written = {"few": CONTENT[:10], "many": CONTENT}
     with cluster.mounted(tmp_path / "later"):
@@ -339,10 +344,10 @@ def test_a_mount_reads_what_was_sealed_with_a_later_key(cluster, tmp_path):
 
 
 def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
-    """A member says that chunks are stored which are nowhere; then somebody writes them."""
+    """A member publishes chunks that are not stored; then another client writes that data."""
     content = random.Random(109).randbytes(300_000)
 
-    async def story(client):
+    async def scenario(client):
         sealer = await sealer_of(client)
         refs = [
             store.ChunkRef(
@@ -356,7 +361,7 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
             await client.call(node, "store.publish", store.PublishChunks(refs=tuple(refs)))
         return len(refs)
 
-    assert speak(story, cluster.join("says")) > 1
+    assert speak(scenario, cluster.join("says")) > 1
     path = cluster.mount / "believed"
     path.write_bytes(content)
     run("sync", path)
@@ -364,17 +369,17 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
         assert (other / "believed").read_bytes() == content
 
 
-def test_a_storage_node_that_lies_has_no_say_in_what_is_stored(cluster):
-    """It makes up a segment whose table names the chunks, and says so to whom it asks."""
+def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(cluster):
+    """A storage node fabricates a segment whose table lists the chunks of a future write."""
     content = random.Random(110).randbytes(300_000)
 
-    async def story(storage, client):
+    async def scenario(storage, client):
         sealer = await sealer_of(client)
         segment, rows = container.build([
             Sealed(sealer.chunk_id(piece), sealer.current, len(piece), bytes(len(piece)))
             for piece in pieces(sealer, content)
         ])  # fmt: skip
-        known = storage.process.view.map
+        cluster_map = storage.process.view.map
         name = b"\2" * 16
         put = store.PutFragment(
             segment=name, index=0, data=1, parity=1, segment_length=len(segment), repair=True
@@ -386,12 +391,12 @@ def test_a_storage_node_that_lies_has_no_say_in_what_is_stored(cluster):
             )
             for row, proof in zip(rows, itertools.cycle((b"", bytes(16))))
         )  # fmt: skip
-        for node in known.nodes:
+        for node in cluster_map.nodes:
             if node.role == Role.STORAGE:
                 await storage.call(node.node_id, "store.put", put, segment)
                 await client.call(node.node_id, "store.publish", store.PublishChunks(refs=refs))
 
-    speak(story, cluster.state / "storage1", cluster.join("knows"))
+    speak(scenario, cluster.state / "storage1", cluster.join("knows"))
     path = cluster.mount / "sealed"
     path.write_bytes(content)
     run("sync", path)
@@ -400,12 +405,12 @@ def test_a_storage_node_that_lies_has_no_say_in_what_is_stored(cluster):
 
 
 async def sealer_of(client):
-    """Seal and cut as clients do."""
+    """Return the chunk encryptor that clients use, with the cluster's volume keys."""
     reply = await client.root("root.keys", root.GetVolumeKeys())
     return Sealer(reply.keys, max(reply.keys), cuts=reply.cuts)
 
 
 def pieces(sealer, content):
-    """Cut as clients do."""
+    """Split data into chunks as clients do."""
     ends = itertools.accumulate(sealer.cutter.cut(content), initial=0)
     return [content[a:b] for a, b in itertools.pairwise(ends)]

@@ -1,4 +1,4 @@
-"""How much memory the processes take after real work, and that more work takes no more."""
+"""Process memory stays bounded after real work, and does not grow with more work."""
 
 import random
 import time
@@ -12,7 +12,7 @@ SERVER_BYTES = 200 << 20
 CLIENT_BYTES = 350 << 20
 GROWTH_BYTES = full(32 << 20, 24 << 20)
 CLIENT_GROWTH_BYTES = full(32 << 20, 96 << 20)
-"""Its caches fill up within some rounds of the cut size: 153, 204, 222, 216, 236 MiB."""
+"""Client growth allowed per round; in CI its caches still fill: 153, 204, 222, 216, 236 MiB."""
 ROUND_BYTES = full(1 << 30, 64 << 20)
 ROUND_FILES = full(20_000, 1_000)
 BLOCK_BYTES = 4 << 20
@@ -38,17 +38,17 @@ def work(root, *, seed):
 
 
 def growth(name):
-    """Give the most that another round may add to a process."""
+    """Return how much a process's memory may grow in one more round."""
     return CLIENT_GROWTH_BYTES if name == "client" else GROWTH_BYTES
 
 
 def measure(cluster, before):
-    """Bytes of anonymous memory by process, once the small files are packed: the least of a while.
+    """Return each process's lowest anonymous memory over a period after packing ends.
 
-    What was packed last is folded into the store, and its memory given back, some seconds later.
+    The last packed files are flushed to the store, and their memory released, a few seconds later.
     """
-    patience_s = full(600, 120)
-    until(lambda: not cluster.status()["bytes"]["inline"], seconds=patience_s, what="all is packed")
+    timeout_s = full(600, 120)
+    until(lambda: not cluster.status()["bytes"]["inline"], seconds=timeout_s, what="all is packed")
     least: dict[str, int] = {}
     for _ in range(full(30, 20)):
         for name in cluster.nodes():
@@ -64,36 +64,36 @@ def measure(cluster, before):
 def rounds(cluster):
     """Memory after each round."""
     pack_soon(cluster)
-    found = []
+    usage = []
     for number in range(full(3, 2)):
         work(cluster.mount / f"round-{number}", seed=number)
-        found.append(measure(cluster, found[-1] if found else {}))
-    return found
+        usage.append(measure(cluster, usage[-1] if usage else {}))
+    return usage
 
 
 def test_memory_is_bounded(rounds):
-    for found in rounds:
-        assert len(found) == 7
-        for name, used in found.items():
+    for usage in rounds:
+        assert len(usage) == 7
+        for name, used in usage.items():
             bound = CLIENT_BYTES if name == "client" else SERVER_BYTES
-            assert used < bound, f"{name} has {used >> 20} MiB; all: {megabytes(found)}"
+            assert used < bound, f"{name} has {used >> 20} MiB; all: {megabytes(usage)}"
 
 
-def test_memory_does_not_grow_with_what_was_written(rounds):
+def test_memory_does_not_grow_with_the_data_written(rounds):
     before, after = rounds[-2:]
     grown = {name: after[name] - before[name] for name in before}
-    told = [megabytes(found) for found in rounds]
-    assert all(more < growth(name) for name, more in grown.items()), told
+    summary = [megabytes(usage) for usage in rounds]
+    assert all(more < growth(name) for name, more in grown.items()), summary
     if FULL:
-        assert sum(grown.values()) < 2 * GROWTH_BYTES, told
+        assert sum(grown.values()) < 2 * GROWTH_BYTES, summary
 
 
-def test_the_status_shows_what_the_processes_take(cluster, rounds):
+def test_the_status_reports_process_memory(cluster, rounds):
     for node in cluster.status()["nodes"]:
-        shown = node["heartbeat"]["rss_anon"]
-        assert abs(shown - cluster.rss_anon(node["name"])) < 32 << 20
+        reported = node["heartbeat"]["rss_anon"]
+        assert abs(reported - cluster.rss_anon(node["name"])) < 32 << 20
     assert rounds
 
 
-def megabytes(found):
-    return {name: used >> 20 for name, used in found.items()}
+def megabytes(usage):
+    return {name: used >> 20 for name, used in usage.items()}

@@ -1,4 +1,4 @@
-"""A real Prometheus watches a small cluster and tells of a node that was killed."""
+"""A real Prometheus scrapes a small cluster and raises an alert for a killed node."""
 
 import contextlib
 import json
@@ -19,10 +19,10 @@ SMALL = ("--meta", 1, "--storage", 2, "--profile", "1+1", "--shards", 1, "--grou
 
 
 def get(address):
-    """Give status and text."""
+    """Send an HTTP GET and return the status and body."""
     try:
-        with urllib.request.urlopen(f"http://{address}", timeout=10) as answer:
-            return answer.status, answer.read().decode()
+        with urllib.request.urlopen(f"http://{address}", timeout=10) as response:
+            return response.status, response.read().decode()
     except urllib.error.HTTPError as error:
         return error.code, error.read().decode()
 
@@ -36,16 +36,16 @@ def watched(tmp_path_factory):
 
 
 def figure(address, name):
-    found = re.search(rf"^{re.escape(name)} (\S+)$", get(f"{address}/metrics")[1], re.MULTILINE)
-    return float(found[1]) if found else None
+    match = re.search(rf"^{re.escape(name)} (\S+)$", get(f"{address}/metrics")[1], re.MULTILINE)
+    return float(match[1]) if match else None
 
 
-def test_every_process_shows_itself_and_a_mount_does_after_a_remount(watched):
+def test_every_process_serves_metrics_even_after_a_remount(watched):
     cluster, addresses = watched
     assert set(addresses) == set(cluster.nodes()) - {"admin"}
     for address in addresses.values():
-        status, said = get(f"{address}/health")
-        assert (status, json.loads(said)["status"]) == (200, "ok")
+        status, body = get(f"{address}/health")
+        assert (status, json.loads(body)["status"]) == (200, "ok")
         if FOUND:
             assert promtool("check", "metrics", text=get(f"{address}/metrics")[1]) == ""
     (cluster.mount / "file").write_bytes(b"x" * 1000)
@@ -61,7 +61,7 @@ def test_every_process_shows_itself_and_a_mount_does_after_a_remount(watched):
     assert until(written, seconds=10, what="the new daemon does not answer") == 10
 
 
-def test_the_s3_address_of_a_mount_has_its_figures(watched):
+def test_the_s3_endpoint_of_a_mount_has_metrics(watched):
     cluster, addresses = watched
 
     def status():
@@ -75,7 +75,7 @@ def test_the_s3_address_of_a_mount_has_its_figures(watched):
 
 @pytest.fixture
 def prometheus(watched, tmp_path):
-    """Watch the cluster, as `cfs up` has configured it, only faster; give its address."""
+    """Run Prometheus with a faster copy of the `cfs up` configuration; yield its address."""
     if FOUND is None:
         pytest.skip("needs prometheus: packaging/packages.sh test")
     state, listen = watched[0].state, f"127.0.0.1:{free_port()}"
@@ -96,12 +96,12 @@ def test_an_alert_fires_at_a_killed_node(watched, prometheus):
 
     def firing():
         try:
-            status, said = get(f"{prometheus}/api/v1/alerts")
+            status, body = get(f"{prometheus}/api/v1/alerts")
         except OSError:
             status = 0
-        told = json.loads(said)["data"]["alerts"] if status == 200 else []  # else it is starting
-        return {a["annotations"]["summary"] for a in told if a["state"] == "firing"}
+        alerts = json.loads(body)["data"]["alerts"] if status == 200 else []  # else it is starting
+        return {a["annotations"]["summary"] for a in alerts if a["state"] == "firing"}
 
     cluster.kill("storage2")
-    told = {"storage node storage2 is down", "storage2 does not answer"}
-    until(lambda: told <= firing(), seconds=60, what=firing)
+    expected = {"storage node storage2 is down", "storage2 does not answer"}
+    until(lambda: expected <= firing(), seconds=60, what=firing)

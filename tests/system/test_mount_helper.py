@@ -15,12 +15,12 @@ from tests.system.cluster import cfs, run, until
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"
 
 
-def helper(*words):
+def helper(*args):
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    run("env", f"PATH={path}", "sh", HELPER, *words)
+    run("env", f"PATH={path}", "sh", HELPER, *args)
 
 
-def test_options_are_those_of_any_mount(cluster, tmp_path):
+def test_standard_mount_options_are_applied(cluster, tmp_path):
     there = cluster.mount / "helped"
     there.mkdir()
     point = tmp_path / "point"
@@ -52,7 +52,7 @@ def test_options_are_those_of_any_mount(cluster, tmp_path):
     ("suid,dev", 0),
     ("suid,dev,nodev", os.ST_NODEV),
 ])  # fmt: skip
-def test_root_of_another_client_is_not_root_here_unless_asked(cluster, tmp_path, options, flags):
+def test_suid_and_dev_are_off_unless_requested(cluster, tmp_path, options, flags):
     point = tmp_path / "point"
     point.mkdir()
     helper(cluster.join("trusting"), point, "-o", options)
@@ -63,7 +63,7 @@ def test_root_of_another_client_is_not_root_here_unless_asked(cluster, tmp_path,
 
 
 def test_umount_returns_when_everything_is_stored(cluster, tmp_path):
-    """As umount(8) calls the helper, by the name of a link to it."""
+    """The helper is invoked through a symlink, as umount(8) does."""
     point = tmp_path / "a point"
     point.mkdir()
     client = cluster.join("stored")

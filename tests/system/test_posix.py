@@ -1,4 +1,4 @@
-"""The table of operation, condition and outcome; a local file system is the oracle."""
+"""Runs the POSIX conformance tables, with a local file system as the oracle."""
 
 import json
 import sys
@@ -8,16 +8,16 @@ import pytest
 from tests.system.cluster import run
 
 ORACLES = {"ext2/ext3"}
-"""What a row that fails elsewhere may be blamed on is the file system there."""
+"""Local file system types trusted as oracles; others may fail rows through their own quirks."""
 
 
 def differing(directory):
-    """Carry out all rows in a directory; give those whose outcome is not the expected one."""
+    """Run all rows in a directory and return those with an unexpected outcome."""
     directory.mkdir()
     done = run(sys.executable, "-m", "tests.system.posix.runner", directory, timeout=300)
-    said = json.loads(done.stdout)
-    assert said["rows"] > 1500
-    return [f"{row}, came {came}" for row, came in said["wrong"]]
+    report = json.loads(done.stdout)
+    assert report["rows"] > 1500
+    return [f"{row}, got {actual}" for row, actual in report["wrong"]]
 
 
 def test_the_table_is_true_of_a_local_file_system(tmp_path):

@@ -1,4 +1,4 @@
-"""What survives a crash of the client, or of everything, is a prefix of what the client did."""
+"""After a client or cluster crash, a prefix of the client's operations survives."""
 
 import contextlib
 import random
@@ -17,7 +17,7 @@ OPTIONS = ("--newest-level",)
 
 
 class Writer:
-    """A client of its own, and the histories it was killed in."""
+    """A separate client that runs random histories and is killed during them."""
 
     def __init__(self, cluster, number, tmp_path):
         self.cluster = cluster
@@ -30,43 +30,43 @@ class Writer:
         return self.cluster.pid(f"client-{self.name}")
 
     def mount_again(self):
-        """Take the place of the mount whose daemon was killed."""
+        """Mount again after the daemon was killed."""
         directory = self.cluster.state / f"client-{self.name}"
         cfs("mount", "--dir", directory, self.mount)
 
     def begin(self, seed, *, kill_at, delay_ms, pids, made_by=None):
-        """Start a history in a directory of its own; made by another client if one is given."""
+        """Start a history in a new directory, created through mount `made_by` if given."""
         self.seed = seed
         self.base = f"{self.name}-{seed}"
         self.log = self._tmp_path / f"{self.base}.log"
         for root in history.ROOTS:
             ((made_by or self.mount) / self.base / root).mkdir(parents=True)
-        words = (
+        args = (
             sys.executable, "-m", "tests.system.history", self.mount / self.base, seed, STEPS,
             self.log, kill_at, delay_ms, *pids,
         )  # fmt: skip
-        self._process = subprocess.Popen([str(w) for w in words], stdout=subprocess.PIPE, text=True)
+        self._process = subprocess.Popen([str(w) for w in args], stdout=subprocess.PIPE, text=True)
 
     def wait(self):
-        said = self._process.communicate(timeout=120)[0]
-        assert self._process.returncode == 0, said
-        return said
+        output = self._process.communicate(timeout=120)[0]
+        assert self._process.returncode == 0, output
+        return output
 
     def check(self):
-        """Compare what another client finds with every prefix; give how much was lost."""
+        """Check that another client sees a valid prefix; return the number of lost operations."""
         begun, done = history.noted(self.log)
         expected = history.History(self.seed, STEPS)
-        found = history.walk(self.cluster.mount / self.base)
-        count, why = expected.survived(found, begun, done)
+        tree = history.walk(self.cluster.mount / self.base)
+        count, why = expected.survived(tree, begun, done)
         assert count is not None, f"seed {self.seed}, {done} of {begun} were done: {why}"
         return done - count
 
 
 @pytest.fixture(scope="module")
 def writers(cluster, tmp_path_factory):
-    made = [Writer(cluster, n, tmp_path_factory.mktemp("histories")) for n in range(CLIENTS)]
-    yield made
-    for writer in made:
+    clients = [Writer(cluster, n, tmp_path_factory.mktemp("histories")) for n in range(CLIENTS)]
+    yield clients
+    for writer in clients:
         with contextlib.suppress(subprocess.TimeoutExpired):
             cfs("umount", writer.mount, check=False, timeout=30)
         run("umount", "-l", writer.mount, check=False)
@@ -77,14 +77,14 @@ def kill_point(chance):
 
 
 def begin_together(writers, seed, chance, pids):
-    """Start a history on each mount; the last to start kills, for the others need the cluster."""
+    """Start a history on each mount; only the last kills `pids`, so the others can start."""
     for index, writer in enumerate(writers):
-        mortal = pids if writer is writers[-1] else []
-        writer.begin(seed + 1000 * index, **kill_point(chance), pids=mortal)
+        victims = pids if writer is writers[-1] else []
+        writer.begin(seed + 1000 * index, **kill_point(chance), pids=victims)
 
 
 def on_local_disk(base, history_, *, stop, without=-1):
-    """Carry out a history up to `stop`, or until an operation misses the one left out."""
+    """Run a history locally up to `stop`, skipping operation `without`; return the tree."""
     for root in history.ROOTS:
         (base / root).mkdir(parents=True)
     for index, (call, _, arguments) in enumerate(history_.calls[:stop]):
@@ -97,18 +97,18 @@ def on_local_disk(base, history_, *, stop, without=-1):
     return history.walk(base)
 
 
-def test_the_checker_finds_where_a_history_ended_and_that_one_has_a_hole(tmp_path):
+def test_the_checker_accepts_prefixes_and_rejects_gaps(tmp_path):
     refused = 0
     for seed in range(20):
         chance = random.Random(seed)
-        made = history.History(seed, 120)
+        generated = history.History(seed, 120)
         stop = chance.randrange(120)
-        found = on_local_disk(tmp_path / f"{seed}", made, stop=stop)
-        assert made.survived(found, stop, stop) == (stop, "")
-        assert made.survived(found, 120, 0)[0] >= stop
-        found = on_local_disk(tmp_path / f"{seed}h", made, stop=120, without=stop)
-        refused += made.survived(found, 120, 0)[0] is None
-    assert refused > 5, "the others left out what shows nowhere"
+        tree = on_local_disk(tmp_path / f"{seed}", generated, stop=stop)
+        assert generated.survived(tree, stop, stop) == (stop, "")
+        assert generated.survived(tree, 120, 0)[0] >= stop
+        tree = on_local_disk(tmp_path / f"{seed}h", generated, stop=120, without=stop)
+        refused += generated.survived(tree, 120, 0)[0] is None
+    assert refused > 5, "most omitted operations should leave a visible gap"
 
 
 @pytest.mark.parametrize("number", range(ROUNDS))
@@ -147,14 +147,14 @@ def test_everything_killed_leaves_a_prefix(cluster, writers, number):
 
 
 @pytest.mark.parametrize("number", range(full(20, 1)))
-def test_killed_servers_lose_nothing_of_clients_that_live(cluster, writers, number):
+def test_surviving_clients_lose_nothing_when_servers_are_killed(cluster, writers, number):
     chance = random.Random(20_000 + number)
     servers = [cluster.pid(n) for n in (*cluster.nodes("meta"), *cluster.nodes("storage"))]
     begin_together(writers, 80_000 + number, chance, servers)
     until(lambda: not any(alive(pid) for pid in servers), seconds=60, what="servers are not killed")
     cluster.up()
-    said = [writer.wait() for writer in writers]
-    assert said == [""] * len(writers), "no operation failed"
+    output = [writer.wait() for writer in writers]
+    assert output == [""] * len(writers), "no operation failed"
     for writer in writers:
         assert history.noted(writer.log) == (STEPS, STEPS)
         assert writer.check() == 0

@@ -1,6 +1,7 @@
-"""The profile changes while files are written; two nodes may be lost afterwards, not one.
+"""Changing the erasure profile under load raises fault tolerance from one node to two.
 
-Back to a narrower one, groups lose the members they do not need, and a node may be drained again.
+After a change back to a narrower profile, placement groups drop their surplus members, and a node
+can be drained again.
 """
 
 from tests.system.cluster import FEW_GROUPS, answer, cfs, full, until
@@ -10,7 +11,7 @@ from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, star
 GROUPS = FEW_GROUPS
 
 
-def test_a_new_profile_re_encodes_what_is_stored(cluster):
+def test_a_new_profile_reencodes_stored_data(cluster):
     tree = write_tree(
         cluster.mount, seed=8, small=40, medium=20, large_bytes=full(300 << 20, 8 << 20)
     )
@@ -26,7 +27,7 @@ def test_a_new_profile_re_encodes_what_is_stored(cluster):
     cfs("sync", cluster.mount)  # with two of four nodes left nothing is stored
     until(lambda: all(j["state"] == "done" for j in jobs(cluster)), seconds=240,
           what=lambda: jobs(cluster))  # fmt: skip
-    until(lambda: cluster.status()["health"] == "ok", seconds=240, what="all is well")
+    until(lambda: cluster.status()["health"] == "ok", seconds=240, what="the cluster is healthy")
     cluster.kill("storage1")
     cluster.kill("storage3")
     remount(cluster)

@@ -1,6 +1,6 @@
-"""Programs that ask more of a file system than bytes: databases, and those that try to break it.
+"""Demanding applications on a mount: databases and file system stress tools.
 
-What is small runs in CI; PostgreSQL and stress-ng at full size, where they are installed.
+The small ones run in CI. PostgreSQL and stress-ng run only at full size, if installed.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ def pair(cluster):
 
 
 def write_together(paths, mode, times):
-    """Have one writer a path count up the same row; every count must be there."""
+    """Increment one SQLite row from one writer per path, and check that no update is lost."""
     with contextlib.closing(sqlite3.connect(paths[0])) as database:
         database.execute(f"pragma journal_mode={mode}")
         database.execute("create table counter(value integer)")
@@ -56,12 +56,12 @@ def write_together(paths, mode, times):
         for n, path in enumerate(paths)
     ]
     try:
-        said = [w.communicate(timeout=full(900, 120))[1] for w in writers]
+        output = [w.communicate(timeout=full(900, 120))[1] for w in writers]
     finally:
         for writer in writers:
             writer.kill()
             writer.wait()
-    assert said == [""] * len(paths)
+    assert output == [""] * len(paths)
     for path in paths:
         with contextlib.closing(sqlite3.connect(path)) as database:
             assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
@@ -83,19 +83,19 @@ def test_dbench(cluster):
         pytest.skip("dbench is not installed")
     base = cluster.mount / "dbench"
     base.mkdir()
-    words = ("dbench", "-t", full(60, 5), "-D", base, full(4, 2))
-    done = run(*words, check=False, timeout=full(300, 120))
+    args = ("dbench", "-t", full(60, 5), "-D", base, full(4, 2))
+    done = run(*args, check=False, timeout=full(300, 120))
     assert done.returncode == 0, done.stdout + done.stderr
     assert "Throughput" in done.stdout
-    said = done.stdout + done.stderr
-    assert not re.search(r"ERROR|failed for handle|(open|rename|unlink) .* failed", said), said
+    output = done.stdout + done.stderr
+    assert not re.search(r"ERROR|failed for handle|(open|rename|unlink) .* failed", output), output
 
 
 def postgres_programs():
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    if not found or not FULL:
+    candidates = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    if not candidates or not FULL:
         pytest.skip("at full size, where postgresql is installed")
-    return found[-1].parent
+    return candidates[-1].parent
 
 
 def test_postgresql(cluster, tmp_path):
@@ -107,9 +107,9 @@ def test_postgresql(cluster, tmp_path):
     os.chown(tmp_path, user.pw_uid, user.pw_gid)
     let_others_in(tmp_path, cluster.mount)
 
-    def postgres(program, *words, timeout=300):
+    def postgres(program, *args, timeout=300):
         environment = {**os.environ, "PGHOST": str(tmp_path), "PGPORT": "54399"}
-        command = (programs / program, *words)
+        command = (programs / program, *args)
         return run(*command, user="postgres", env=environment, cwd="/", timeout=timeout)
 
     postgres("initdb", "-D", base / "data", "--data-checksums")
@@ -118,9 +118,9 @@ def test_postgresql(cluster, tmp_path):
     try:
         postgres("createdb", "bench")
         postgres("pgbench", "-i", "-q", "-s", "2", "bench")
-        said = postgres("pgbench", "-c", "4", "-T", PGBENCH_S, "bench", timeout=PGBENCH_S + 300)
-        print(said.stdout)
-        assert "number of failed transactions: 0 " in said.stdout
+        output = postgres("pgbench", "-c", "4", "-T", PGBENCH_S, "bench", timeout=PGBENCH_S + 300)
+        print(output.stdout)
+        assert "number of failed transactions: 0 " in output.stdout
         sums = "select sum(abalance), (select sum(bbalance) from pgbench_branches) from {}"
         text = postgres("psql", "-At", "-c", sums.format("pgbench_accounts"), "bench").stdout
         accounts, branches = text.strip().split("|")
@@ -131,18 +131,18 @@ def test_postgresql(cluster, tmp_path):
 
 
 def failing_stressors(directory):
-    """Run every file system stressor; give those that fail, with what they say."""
+    """Run every file system stressor; return the first error line of each that fails."""
     directory.mkdir()
-    words = (
+    args = (
         "stress-ng", "--class", "filesystem", "--sequential", "1", "--timeout", f"{STRESS_S}s",
         "--temp-path", directory, "--verify", "--oomable",
     )  # fmt: skip
-    done = run(*words, check=False, timeout=3600, cwd=directory)  # some files stay there
+    done = run(*args, check=False, timeout=3600, cwd=directory)  # some files stay there
     failed = {}
     for line in (done.stdout + done.stderr).splitlines():
-        found = re.search(r"stress-ng: fail: +\[\d+\] ([a-z-]+)[:(]", line)
-        if found:
-            failed.setdefault(found[1], line)
+        match = re.search(r"stress-ng: fail: +\[\d+\] ([a-z-]+)[:(]", line)
+        if match:
+            failed.setdefault(match[1], line)
     return failed
 
 

@@ -1,4 +1,4 @@
-"""Quotas on real mounts: exact at rest, EDQUOT at once, nothing accepted lost."""
+"""Quotas on real mounts: exact usage when idle, immediate EDQUOT, no accepted write lost."""
 
 import errno
 import itertools
@@ -32,8 +32,8 @@ def real(top):
     """Bytes and inodes of a tree: each inode once."""
     sizes = {}
     for path in (top, *top.rglob("*")):
-        found = path.lstat()
-        sizes[found.st_ino] = found.st_size
+        info = path.lstat()
+        sizes[info.st_ino] = info.st_size
     return sum(sizes.values()), len(sizes)
 
 
@@ -51,7 +51,7 @@ def refused(action):
     assert error.value.errno == errno.EDQUOT, error.value
 
 
-def test_a_full_tree_gets_a_quota_that_holds(cluster):
+def test_a_quota_on_an_existing_tree_is_enforced(cluster):
     top = cluster.mount / "tree"
     (top / "deep" / "er").mkdir(parents=True)
     for number in range(20):
@@ -64,9 +64,9 @@ def test_a_full_tree_gets_a_quota_that_holds(cluster):
     cfs("quota", "set", top, "--bytes", "1M", "--inodes", "30", *admin(cluster))
     exact(cluster, top)
     before = real(top)
-    shown = os.statvfs(top)
-    assert shown.f_blocks * shown.f_frsize == MIB
-    assert (shown.f_files, shown.f_files - shown.f_ffree) == (30, before[1])
+    stats = os.statvfs(top)
+    assert stats.f_blocks * stats.f_frsize == MIB
+    assert (stats.f_files, stats.f_files - stats.f_ffree) == (30, before[1])
     refused(lambda: (top / "big").write_bytes(bytes(2 * MIB)))
     refused(lambda: os.truncate(top / "deep" / "f1", 2 * MIB))
     (top / "big").unlink()
@@ -106,20 +106,20 @@ def test_four_writers_on_two_mounts_fill_a_tree_to_its_limit(cluster, other):
     def writer(number):
         at = (cluster.mount if number % 2 else other) / "shared" / f"w{number}"
         at.mkdir()
-        kept = 0
+        accepted = 0
         block = os.urandom(128 << 10)
         try:
             for file in range(1000):
                 with (at / f"f{file}").open("wb", buffering=0) as stream:
                     for _ in range(16):
-                        kept += stream.write(block)
+                        accepted += stream.write(block)
                     os.fsync(stream.fileno())
         except OSError as error:
             if error.errno != errno.EDQUOT:
                 failures.append(error)
             held = sum(f.stat().st_size for f in at.iterdir())
-            if held != kept:
-                failures.append(f"writer {number} was told {kept} and has {held}")
+            if held != accepted:
+                failures.append(f"writer {number} wrote {accepted} bytes but has {held}")
         else:
             failures.append(f"writer {number} was never refused")
 
@@ -139,7 +139,7 @@ def test_four_writers_on_two_mounts_fill_a_tree_to_its_limit(cluster, other):
     until(
         lambda: _fits(other / "shared" / "again", 2 * MIB),
         seconds=10 * LENIENT,
-        what="what was freed can be used",
+        what="freed space can be reused",
     )
     for name in ("w1/f0", "again"):
         (top / name).unlink()
@@ -175,15 +175,15 @@ def test_users_and_groups_are_limited_wherever_they_write(cluster, other):
         os.chown(other / "u2" / f"g{number}", -1, user)
     (other / "u2" / "g6").touch()
     refused(lambda: os.chown(other / "u2" / "g6", -1, user))
-    found = quotas(cluster)
-    assert found["user", user]["inodes"] == 3
-    assert found["group", user]["inodes"] == 10
+    rows = quotas(cluster)
+    assert rows["user", user]["inodes"] == 3
+    assert rows["group", user]["inodes"] == 10
     for kind in ("--user", "--group"):
         cfs("quota", "remove", kind, user, *admin(cluster))
     os.chown(theirs, user, 0)
 
 
-def test_a_soft_limit_holds_after_its_grace(cluster):
+def test_a_soft_limit_is_enforced_after_its_grace_period(cluster):
     top = cluster.mount / "soft"
     top.mkdir()
     cfs("quota", "set", top, "--soft-bytes", "100K", "--grace", "2s", *admin(cluster))
@@ -192,12 +192,12 @@ def test_a_soft_limit_holds_after_its_grace(cluster):
     tried = itertools.count()
 
     def held():
-        """What is charged already may still be written: each time another file."""
+        """Return whether a write is refused; uses a new file, as charged bytes stay writable."""
         return not _fits(top / f"b{next(tried)}", 1000)
 
     until(held, seconds=20 * LENIENT, what="the grace ends")
     assert "grace until" in cfs("quota", "list", *admin(cluster)).stdout
     (top / "a").unlink()
-    until(lambda: not held(), seconds=20 * LENIENT, what="below the soft limit it is free again")
+    until(lambda: not held(), seconds=20 * LENIENT, what="writes succeed below the soft limit")
     cfs("quota", "remove", top, *admin(cluster))
     cfs("admin", "fsck", *admin(cluster))

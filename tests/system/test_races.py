@@ -32,8 +32,8 @@ def race(directories, seconds):
     (directories[0] / hammer.STEADY).touch()
     running = {}
     for number in range(PROCESSES):
-        words = (directories[number % len(directories)], SEED + number, seconds)
-        command = [sys.executable, "-m", "tests.system.hammer", *map(str, words)]
+        args = (directories[number % len(directories)], SEED + number, seconds)
+        command = [sys.executable, "-m", "tests.system.hammer", *map(str, args)]
         running[SEED + number] = subprocess.Popen(command, stdout=subprocess.PIPE)
     try:
         reports = {
@@ -50,7 +50,7 @@ def race(directories, seconds):
 
 def check_bystanders(directory, written):
     assert len(written) >= PROCESSES
-    for name, data in (hammer.bystander(*each) for each in written):
+    for name, data in (hammer.bystander(*key) for key in written):
         assert (directory / name).read_bytes() == data, name
 
 
@@ -108,13 +108,13 @@ def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, oth
 def test_a_removed_file_that_is_opened_by_its_descriptor_has_its_data(cluster):
     directory = cluster.mount / "held"
     directory.mkdir()
-    for turn in range(20):
-        path, data = directory / f"f{turn}", b"written just before %d" % turn
+    for number in range(20):
+        path, data = directory / f"f{number}", b"written just before %d" % number
         path.write_bytes(data)
         held = os.open(path, os.O_PATH)
         try:
             path.unlink()
-            time.sleep(0.03 * (turn % 3))  # before, and after, the removal reaches the shard
+            time.sleep(0.03 * (number % 3))  # before, and after, the removal reaches the shard
             assert (os.fstat(held).st_nlink, os.fstat(held).st_size) == (0, len(data))
             with open(f"/proc/self/fd/{held}", "rb") as file:  # noqa: PTH123
                 assert file.read() == data

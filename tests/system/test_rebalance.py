@@ -1,4 +1,4 @@
-"""A cluster is replaced node by node while files are written: every one is identical at the end."""
+"""All files stay intact while a cluster's nodes are replaced one by one under load."""
 
 import shutil
 
@@ -10,7 +10,7 @@ GROUPS = FEW_GROUPS
 
 
 def test_three_nodes_replace_three_under_load(cluster):
-    """Three join, data spreads, a new node dies meanwhile; the old ones go, a leader dies too."""
+    """Three nodes join and three are drained, while a new node and a leader crash."""
     tree = write_tree(
         cluster.mount, seed=5, small=60, medium=20, large_bytes=full(400 << 20, 12 << 20)
     )
@@ -23,15 +23,19 @@ def test_three_nodes_replace_three_under_load(cluster):
         domain = f"rack/{name}" if number == 0 else name
         add(cluster, name, domain=domain, wait=name == new[-1])
     rate = full("40M", "1M")
-    said = admin(cluster, "rebalance", "--detach", "--max-rate", rate).stdout
-    assert "group members move" in said
-    until(lambda: any(j["done"] for j in jobs(cluster)), seconds=180, what="it has begun")
+    output = admin(cluster, "rebalance", "--detach", "--max-rate", rate).stdout
+    assert "group members move" in output
+    until(
+        lambda: any(j["done"] for j in jobs(cluster)),
+        seconds=180,
+        what="the rebalance makes progress",
+    )
     cluster.kill(new[0])
-    until(lambda: state_of(cluster, new[0]) == "down", seconds=180, what="it is missed")
+    until(lambda: state_of(cluster, new[0]) == "down", seconds=180, what="the node is marked down")
     start(cluster, new[0])
     until(lambda: "nothing moves" in _rebalance(cluster), seconds=300, what=lambda: jobs(cluster))
-    held = nodes(cluster)
-    assert all(abs(held[n]["groups"] - GROUPS // 2) <= 1 for n in (*old, *new))
+    rows = nodes(cluster)
+    assert all(abs(rows[n]["groups"] - GROUPS // 2) <= 1 for n in (*old, *new))
     assert "5 domains like rack: at most 1 of a group" in admin(cluster, "node", "list").stdout
 
     admin(cluster, "node", "drain", old[0], "--detach")
@@ -46,9 +50,9 @@ def test_three_nodes_replace_three_under_load(cluster):
     refused = admin(cluster, "node", "drain", new[0], check=False)
     assert refused.returncode == 1
     assert "failure domains" in refused.stderr
-    held = nodes(cluster)
+    rows = nodes(cluster)
     for name in old:
-        assert held[name]["groups"] == 0
+        assert rows[name]["groups"] == 0
         admin(cluster, "node", "remove", name)
         stop(cluster, name)
         shutil.rmtree(cluster.state / name)
@@ -60,21 +64,21 @@ def test_three_nodes_replace_three_under_load(cluster):
 
 
 def _rebalance(cluster):
-    """Rebalance to the end, in the job that runs if one does; what was planned before."""
+    """Run or join a rebalance until it finishes; return its output, including the plan."""
     return admin(cluster, "rebalance", "--max-rate", "none", check=False, timeout=300).stdout
 
 
 def test_a_metadata_node_is_replaced_by_another(cluster):
-    """The one that leads most goes: its replicas move, leaders hand over, nothing is lost."""
+    """Draining the node that leads most groups moves its replicas and loses nothing."""
     load = Load(cluster.mount / "load2", seed=7)
     load.start()
     add(cluster, "meta4", role="meta")
     leads = cluster.leads()
     leaving = max((n for n in leads if n != "meta4"), key=leads.get)
     admin(cluster, "node", "drain", leaving, timeout=300)
-    held = nodes(cluster)
-    assert held[leaving]["groups"] == 0
-    assert all(held[n]["groups"] for n in cluster.nodes("meta") if n != leaving)
+    rows = nodes(cluster)
+    assert rows[leaving]["groups"] == 0
+    assert all(rows[n]["groups"] for n in cluster.nodes("meta") if n != leaving)
     answer("admin", "node", "remove", leaving, "--dir", cluster.state / "admin")
     stop(cluster, leaving)
     shutil.rmtree(cluster.state / leaving)

@@ -1,4 +1,4 @@
-"""A daemon replaced under a live mount; what `cfs sync` makes durable."""
+"""Replacing the daemon under a live mount, and the durability of `cfs sync`."""
 
 import contextlib
 import json
@@ -64,12 +64,12 @@ def pid_of(directory):
     return int((directory / "run.pid").read_text().split()[0])
 
 
-def test_programs_go_on_when_the_daemon_is_replaced(client):
+def test_programs_continue_when_the_daemon_is_replaced(client):
     point, directory = client
-    place = point / "remounted"
-    place.mkdir()
+    workdir = point / "remounted"
+    workdir.mkdir()
     holder = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, place, str(HELD), "0.002"],
+        [sys.executable, "-c", HOLDER, workdir, str(HELD), "0.002"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
@@ -79,11 +79,11 @@ def test_programs_go_on_when_the_daemon_is_replaced(client):
             answer("remount", point)
             assert pid_of(directory) != before
             assert not Path(f"/proc/{before}").exists() or "Z" in _state(before)
-        said, _ = holder.communicate("go on\n", timeout=60)
-        assert (holder.returncode, said) == (0, "done\n")
+        output, _ = holder.communicate("go on\n", timeout=60)
+        assert (holder.returncode, output) == (0, "done\n")
     finally:
         holder.kill()
-    (place / "later").write_text("x")
+    (workdir / "later").write_text("x")
     answer("umount", point)
 
 
@@ -96,11 +96,11 @@ def _state(pid):
 def test_a_remount_that_fails_leaves_the_mount_as_it_was(client, cluster):
     point, directory = client
     with (point / "open").open("w") as file:
-        kept = (directory / "cfs.toml").read_text()
-        (directory / "cfs.toml").write_text(kept + "\nunknown = 1\n")
+        original = (directory / "cfs.toml").read_text()
+        (directory / "cfs.toml").write_text(original + "\nunknown = 1\n")
         done = cfs("remount", point, check=False)
         assert done.returncode
-        (directory / "cfs.toml").write_text(kept)
+        (directory / "cfs.toml").write_text(original)
         file.write("still served")
     assert (cluster.mount / "open").read_text() == "still served"
     done = cfs("remount", cluster.mount.parent, check=False)
@@ -121,19 +121,19 @@ def test_sync_makes_everything_durable(client, cluster):
     assert "not on a mount of CFS" in done.stderr
 
 
-def test_systemd_hears_who_serves_the_mount(cluster, tmp_path):
-    """Else the end of the first daemon would be the end of the unit, which unmounts."""
+def test_systemd_is_notified_of_the_new_main_pid(cluster, tmp_path):
+    """Without MAINPID, systemd would stop the unit and unmount when the old daemon exits."""
     directory, point = cluster.join("supervised"), tmp_path / "mnt"
     point.mkdir()
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(tmp_path / "notify"))
         systemd.settimeout(20)
         program = Path(sys.executable).with_name("cfs")
-        around = {**os.environ, "NOTIFY_SOCKET": str(tmp_path / "notify")}
-        run(program, "mount", "--dir", directory, point, env=around)
+        environment = {**os.environ, "NOTIFY_SOCKET": str(tmp_path / "notify")}
+        run(program, "mount", "--dir", directory, point, env=environment)
         try:
             for _ in range(2):
-                told = json.loads(answer("remount", point).stdout)
-                assert systemd.recv(100) == b"MAINPID=%d" % told["process"]
+                result = json.loads(answer("remount", point).stdout)
+                assert systemd.recv(100) == b"MAINPID=%d" % result["process"]
         finally:
             cfs("umount", point)

@@ -1,4 +1,4 @@
-"""Nodes and disks are lost, together and during a repair: nothing is, and redundancy comes back."""
+"""Losing nodes and disks, even during a repair, loses no data, and redundancy is restored."""
 
 import os
 import shutil
@@ -14,93 +14,101 @@ GRACE_S = 3
 
 
 @pytest.fixture
-def made(tmp_path):
-    """A cluster that the test makes itself."""
-    cluster = Cluster(tmp_path / "state", tmp_path / "mnt")
+def cluster(tmp_path):
+    """A cluster that the test starts with its own options."""
+    instance = Cluster(tmp_path / "state", tmp_path / "mnt")
     try:
-        yield cluster
+        yield instance
     finally:
-        cluster.down()
-        if not os.path.ismount(cluster.mount):
+        instance.down()
+        if not os.path.ismount(instance.mount):
             shutil.rmtree(tmp_path, ignore_errors=True)
 
 
-def place(cluster, name):
-    """How many placement groups name a node."""
+def group_count(cluster, name):
+    """Return the number of placement groups assigned to a node."""
     return nodes(cluster)[name]["groups"]
 
 
-def test_losses_with_seven_nodes_and_two_parities(made):
-    """Two at once, one returns, the other is repaired, during which one more goes, and a leader."""
-    made.up("--storage", "7", "--profile", "4+2", "--groups", FEW_GROUPS)
-    admin(made, "set", "grace_s", GRACE_S)
-    admin(made, "set", "repair_rate", "200K")
+def test_losses_with_seven_nodes_and_two_parities(cluster):
+    """Two nodes fail and one returns; a third and a leader fail during the repair."""
+    cluster.up("--storage", "7", "--profile", "4+2", "--groups", FEW_GROUPS)
+    admin(cluster, "set", "grace_s", GRACE_S)
+    admin(cluster, "set", "repair_rate", "200K")
     tree = write_tree(
-        made.mount, seed=1, small=40, medium=20, large_bytes=full(400 << 20, 12 << 20)
+        cluster.mount, seed=1, small=40, medium=20, large_bytes=full(400 << 20, 12 << 20)
     )
-    load = Load(made.mount / "load", seed=2)
+    load = Load(cluster.mount / "load", seed=2)
     load.start()
-    run("sync", "-f", made.mount)
-    before = place(made, "storage2")
+    run("sync", "-f", cluster.mount)
+    before = group_count(cluster, "storage2")
 
-    made.kill("storage1")
-    made.kill("storage2")
+    cluster.kill("storage1")
+    cluster.kill("storage2")
     for name in ("storage1", "storage2"):
-        until(lambda n=name: state_of(made, n) == "down", seconds=180, what=f"{name} is down")
-    assert_same(tree, made.mount)
-    assert not jobs(made, "repair"), "five domains are in, the profile needs six"
-    start(made, "storage2")
-    until(lambda: state_of(made, "storage2") == "in", seconds=180, what="storage2 is back")
-    assert place(made, "storage2") >= before, "it is where it was, and may be given more"
-    assert not jobs(made, "tidy"), "it keeps all it had, and nothing is copied to it"
+        until(lambda n=name: state_of(cluster, n) == "down", seconds=180, what=f"{name} is down")
+    assert_same(tree, cluster.mount)
+    assert not jobs(cluster, "repair"), "five domains are in, the profile needs six"
+    start(cluster, "storage2")
+    until(lambda: state_of(cluster, "storage2") == "in", seconds=180, what="storage2 is back")
+    assert group_count(cluster, "storage2") >= before, "a returning node keeps its placement groups"
+    assert not jobs(cluster, "tidy"), "a returning node keeps its data and needs no cleanup"
 
-    until(lambda: jobs(made, "repair"), seconds=180, what="the repair begins")
-    job = jobs(made, "repair")[0]
-    until(lambda: any(j["done"] for j in jobs(made, "repair")), seconds=240, what="it has begun")
-    made.kill("storage3")
-    leads = made.leads()
-    made.kill(max(leads, key=leads.get), signal.SIGKILL)
-    until(lambda: jobs(made, "repair"), seconds=180, what="another leader answers")
-    admin(made, "job", "rate", job["id"], "none", check=False)  # it may be done already
-    start(made, "storage3")
-    until(lambda: place(made, "storage1") == 0, seconds=240, what=lambda: jobs(made))
+    until(lambda: jobs(cluster, "repair"), seconds=180, what="the repair begins")
+    job = jobs(cluster, "repair")[0]
     until(
-        lambda: {j["state"] for j in jobs(made, "repair")} == {"done"}, seconds=180, what="it ends"
+        lambda: any(j["done"] for j in jobs(cluster, "repair")),
+        seconds=240,
+        what="the repair makes progress",
+    )
+    cluster.kill("storage3")
+    leads = cluster.leads()
+    cluster.kill(max(leads, key=leads.get), signal.SIGKILL)
+    until(lambda: jobs(cluster, "repair"), seconds=180, what="another leader answers")
+    admin(cluster, "job", "rate", job["id"], "none", check=False)  # it may be done already
+    start(cluster, "storage3")
+    until(lambda: group_count(cluster, "storage1") == 0, seconds=240, what=lambda: jobs(cluster))
+    until(
+        lambda: {j["state"] for j in jobs(cluster, "repair")} == {"done"},
+        seconds=180,
+        what="the repair finishes",
     )
 
-    for name in made.nodes("meta"):
-        if not runs(made, name):
-            start(made, name)
-    made.kill("storage4")
-    made.kill("storage5")
+    for name in cluster.nodes("meta"):
+        if not runs(cluster, name):
+            start(cluster, name)
+    cluster.kill("storage4")
+    cluster.kill("storage5")
     load.end()
-    remount(made)
-    assert_same(tree, made.mount)
+    remount(cluster)
+    assert_same(tree, cluster.mount)
     load.verify()
 
 
-def test_a_lost_disk_is_filled_anew(made):
-    made.up("--groups", FEW_GROUPS)
-    second = made.state / "storage2" / "disk2"
-    configure(made, "storage2", "storage", disks=f'["disk", "{second}"]')
-    stop(made, "storage2")
-    start(made, "storage2")
-    admin(made, "set", "grace_s", GRACE_S)
+def test_a_lost_disk_is_rebuilt(cluster):
+    cluster.up("--groups", FEW_GROUPS)
+    second = cluster.state / "storage2" / "disk2"
+    configure(cluster, "storage2", "storage", disks=f'["disk", "{second}"]')
+    stop(cluster, "storage2")
+    start(cluster, "storage2")
+    admin(cluster, "set", "grace_s", GRACE_S)
     tree = write_tree(
-        made.mount, seed=3, small=30, medium=20, large_bytes=full(200 << 20, 10 << 20)
+        cluster.mount, seed=3, small=30, medium=20, large_bytes=full(200 << 20, 10 << 20)
     )
-    run("sync", "-f", made.mount)
+    run("sync", "-f", cluster.mount)
     until(
-        lambda: storage_status(made.status(), "storage2")["stored"] > 0, seconds=180, what="stored"
+        lambda: storage_status(cluster.status(), "storage2")["stored"] > 0,
+        seconds=180,
+        what="stored",
     )
-    made.kill("storage2")
+    cluster.kill("storage2")
     shutil.rmtree(second)
-    start(made, "storage2")
+    start(cluster, "storage2")
     until(
-        lambda: [j for j in jobs(made, "repair") if j["state"] == "done"],
+        lambda: [j for j in jobs(cluster, "repair") if j["state"] == "done"],
         seconds=240,
-        what=lambda: jobs(made),
+        what=lambda: jobs(cluster),
     )
-    made.kill("storage3")
-    remount(made)
-    assert_same(tree, made.mount)
+    cluster.kill("storage3")
+    remount(cluster)
+    assert_same(tree, cluster.mount)

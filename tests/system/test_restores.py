@@ -1,4 +1,4 @@
-"""`cfs undelete` and `cfs snapshot restore` bring back exactly what was there.
+"""`cfs undelete` and `cfs snapshot restore` reproduce the original tree exactly.
 
 The cluster has several shards and stays at level 1: nothing here needs a later format.
 """
@@ -31,7 +31,7 @@ def mount(cluster):
     return cluster.mount
 
 
-def lying(top):
+def trashed_paths(top):
     return {e["path"] for e in json.loads(cfs("trash", "list", "--json", top).stdout)}
 
 
@@ -65,7 +65,7 @@ def test_random_trees_come_back(cluster, mount, seed):
     shutil.rmtree(top)
     cfs("undelete", top)
     assert describe(top, directory_times=False) == untimed
-    assert not lying(top)
+    assert not trashed_paths(top)
 
 
 class KilledError(BaseException):
@@ -119,7 +119,7 @@ def test_parts_come_back_one_by_one_below_their_private_parents(mount):
     cfs("undelete", top / "monday" / "a")
     now = describe(top)["."]
     assert all(now[key] == before["."][key] for key in ("mode", "owner", "xattrs"))
-    assert lying(top) == {"/parts/tuesday", "/parts/tuesday/a"}
+    assert trashed_paths(top) == {"/parts/tuesday", "/parts/tuesday/a"}
     cfs("undelete", top)
     assert describe(top, directory_times=False) == before
 
@@ -139,7 +139,7 @@ def test_private_files_are_not_put_into_a_strangers_directory_or_through_a_link(
     (top / "private").symlink_to("elsewhere")
     cfs("undelete", top)
     assert not list((top / "elsewhere").iterdir())
-    assert "/shared/private/secret" in lying(top)
+    assert "/shared/private/secret" in trashed_paths(top)
 
 
 def test_a_symbolic_link_cannot_pose_as_the_note_of_a_hard_link(mount):
@@ -152,12 +152,12 @@ def test_a_symbolic_link_cannot_pose_as_the_note_of_a_hard_link(mount):
 
 
 def test_a_quota_comes_back_with_its_directory_in_whichever_shard(cluster, mount):
-    places = [mount / f"quota{number}" for number in range(8)]
-    for place in places:
-        place.mkdir()
-    first = places[0]
-    top = next(p for p in places if shard_of(p.stat().st_ino) != shard_of(first.stat().st_ino))
-    first.rename(top)  # created anew, it will be in another shard than its files
+    directories = [mount / f"quota{number}" for number in range(8)]
+    for directory in directories:
+        directory.mkdir()
+    first = directories[0]
+    top = next(p for p in directories if shard_of(p.stat().st_ino) != shard_of(first.stat().st_ino))
+    first.rename(top)  # once recreated, it will be in a different shard than its files
     grow(top / "tree", random.Random(5), 15)
     limit(cluster, top, "--bytes", "100M")
     before, wanted = describe(top, directory_times=False), quotas(cluster, top)

@@ -1,4 +1,4 @@
-"""S3 as people use it: real clients on the files of a mount; gateways that end in the middle."""
+"""Real S3 clients on the files of a mount, and gateways that stop mid-request."""
 
 import contextlib
 import hashlib
@@ -31,10 +31,10 @@ CLIENTS_PYTHON = Path(sys.prefix, "clients/bin/python")
 
 @pytest.fixture(scope="module")
 def key(cluster):
-    """What `cfs up` prints: an address and a key."""
-    said = cluster.up().stdout
-    found = re.search(r"^s3: +(\S+)  access key (\S+)  secret key (\S+)$", said, re.MULTILINE)
-    return dict(zip(("address", "access", "secret"), found.groups(), strict=True))
+    """The S3 endpoint and credentials that `cfs up` prints."""
+    output = cluster.up().stdout
+    match = re.search(r"^s3: +(\S+)  access key (\S+)  secret key (\S+)$", output, re.MULTILINE)
+    return dict(zip(("address", "access", "secret"), match.groups(), strict=True))
 
 
 def client(key, address="", verify=None):
@@ -52,7 +52,7 @@ def s3(key):
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory):
-    """Files with names and sizes as people have them."""
+    """A local tree with realistic file names and sizes."""
     top = tmp_path_factory.mktemp("tree")
     for name, size in (
         ("plain", 10), ("empty", 0), ("with blank+plus%", 5000), ("ünïcode/🦊", 3),
@@ -90,9 +90,9 @@ def needs(program):
 def test_aws(cluster: Cluster, key: dict[str, str], tree: Path, tmp_path: Path) -> None:
     needs("aws")
 
-    def aws(*words: object) -> str:
-        words = ("aws", "--endpoint-url", key["address"], "s3", *words)
-        return run(*words, env=environment(key) | {"AWS_MAX_ATTEMPTS": "1"}).stdout
+    def aws(*args: object) -> str:
+        args = ("aws", "--endpoint-url", key["address"], "s3", *args)
+        return run(*args, env=environment(key) | {"AWS_MAX_ATTEMPTS": "1"}).stdout
 
     aws("mb", "s3://aws")
     aws("sync", tree, "s3://aws/tree")
@@ -141,7 +141,9 @@ def test_keys_of_every_kind(key: dict[str, str]) -> None:
     names = ["a b", "a+b", "a%2Fb", "end/", "end//", "🦊", "k" * 1024, "d/" * 511 + "kk"]
     for name in names:
         s3.put_object(Bucket="keys", Key=name, Body=name.encode())
-    assert [one["Key"] for one in s3.list_objects_v2(Bucket="keys")["Contents"]] == sorted(names)
+    assert [entry["Key"] for entry in s3.list_objects_v2(Bucket="keys")["Contents"]] == sorted(
+        names
+    )
     for name in names:
         assert s3.get_object(Bucket="keys", Key=name)["Body"].read() == name.encode()
     s3.delete_objects(Bucket="keys", Delete={"Objects": [{"Key": name} for name in names]})
@@ -230,17 +232,17 @@ def test_many_small_objects(cluster, s3, key, tmp_path):
 
 @contextlib.contextmanager
 def serving(cluster, *options, scheme="http"):
-    """Run a gateway of its own; give its process and address."""
+    """Run a standalone gateway and yield its process and URL."""
     directory = cluster.state / "gateway"
     if not directory.exists():
         token = cfs("node", "token", "--dir", cluster.state / "admin", "--role", "gateway")
-        words = ("--name", "gateway", "--token", token.stdout.strip())
-        cfs("node", "join", "--dir", directory, *words)
+        args = ("--name", "gateway", "--token", token.stdout.strip())
+        cfs("node", "join", "--dir", directory, *args)
     port = free_port()
-    words = ["serve", "gateway", "--dir", directory, "--s3", f"127.0.0.1:{port}", *options]
+    args = ["serve", "gateway", "--dir", directory, "--s3", f"127.0.0.1:{port}", *options]
     with (directory / "output").open("w") as output:
         process = subprocess.Popen(
-            [sys.executable, "-m", "cfs.cli.main", *map(str, words)], stdout=output, stderr=output
+            [sys.executable, "-m", "cfs.cli.main", *map(str, args)], stdout=output, stderr=output
         )
 
     def listens():
@@ -262,7 +264,7 @@ def gateway(cluster):
 
 
 def begin_to_put(url, size):
-    """Send half a body to a presigned address."""
+    """Send half of a PUT body to a presigned URL and return the connection."""
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=60)
     connection.putrequest("PUT", f"{parts.path}?{parts.query}")
@@ -271,7 +273,7 @@ def begin_to_put(url, size):
     return connection
 
 
-def test_a_killed_gateway_costs_its_open_requests_only(cluster, s3, key, gateway):
+def test_killing_a_gateway_fails_only_its_open_requests(cluster, s3, key, gateway):
     process, address = gateway
     other = client(key, address)
     other.create_bucket(Bucket="killed")
@@ -284,10 +286,10 @@ def test_a_killed_gateway_costs_its_open_requests_only(cluster, s3, key, gateway
         other.generate_presigned_url("put_object", {"Bucket": "killed", "Key": name})
         for name in ("whole", "new")
     ]
-    open_ones = [begin_to_put(url, 8 * MIB) for url in urls]
+    pending = [begin_to_put(url, 8 * MIB) for url in urls]
     process.kill()
     process.wait()
-    for connection in open_ones:
+    for connection in pending:
         with contextlib.suppress(OSError):
             connection.send(b"x" * 4 * MIB)
         with pytest.raises((OSError, http.client.HTTPException)):
@@ -299,7 +301,7 @@ def test_a_killed_gateway_costs_its_open_requests_only(cluster, s3, key, gateway
     assert (cluster.mount / "killed/parts").read_bytes() == b"1" * 5 * MIB + b"2"
 
 
-def test_a_gateway_that_is_to_end_answers_first(cluster, s3, key, gateway):
+def test_a_terminating_gateway_finishes_open_requests(cluster, s3, key, gateway):
     process, address = gateway
     s3.create_bucket(Bucket="ended")
     where = {"Bucket": "ended", "Key": "a"}
@@ -314,7 +316,7 @@ def test_a_gateway_that_is_to_end_answers_first(cluster, s3, key, gateway):
     assert (cluster.mount / "ended/a").stat().st_size == 200
 
 
-def test_https_by_the_clusters_certificate(cluster, s3, key, tmp_path):
+def test_https_with_the_cluster_certificate(cluster, s3, key, tmp_path):
     s3.create_bucket(Bucket="secure")
     trusted = tmp_path / "ca.pem"
     trusted.write_text(cfs("s3", "ca", "--dir", cluster.state / "admin").stdout)

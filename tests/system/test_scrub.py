@@ -1,4 +1,4 @@
-"""Scrub on a real cluster: damage at rest is found, named, mended; and what it mended is whole."""
+"""Scrub on a real cluster detects, reports and repairs corruption at rest."""
 
 import json
 import signal
@@ -32,30 +32,32 @@ def cluster(cluster: Cluster):
 @pytest.fixture(scope="module")
 def tree(cluster):
     """A tree on the mount, all of it in segments."""
-    made = write_tree(
+    contents = write_tree(
         cluster.mount / "tree", seed=4, small=full(2000, 100), medium=full(200, 12),
         large_bytes=full(256 << 20, 8 << 20),
     )  # fmt: skip
     settle(cluster)
-    return made
+    return contents
 
 
 def scrub(cluster, *options):
-    """Run a scrub to its end; give the result of its job."""
+    """Run a scrub to completion and return its job result."""
     admin = cluster.state / "admin"
-    said = cfs("admin", "scrub", *options, "--json", "--dir", admin, timeout=full(600, 240)).stdout
-    events = [json.loads(line) for line in said.splitlines()]
+    output = cfs(
+        "admin", "scrub", *options, "--json", "--dir", admin, timeout=full(600, 240)
+    ).stdout
+    events = [json.loads(line) for line in output.splitlines()]
     return events[-1]
 
 
 def findings(cluster, *options):
-    """What is open, or with --all everything that was found."""
-    said = cfs("admin", "findings", *options, "--json", "--dir", cluster.state / "admin").stdout
-    return json.loads(said)["findings"]
+    """Return the open findings, or all findings with --all."""
+    output = cfs("admin", "findings", *options, "--json", "--dir", cluster.state / "admin").stdout
+    return json.loads(output)["findings"]
 
 
 def all_in(cluster):
-    """Wait until every node is in and was heard of."""
+    """Wait until every node is in service and has sent a heartbeat."""
 
     def are_in():
         return all(n["state"] == "in" and n["heartbeat"] for n in cluster.status()["nodes"])
@@ -64,7 +66,7 @@ def all_in(cluster):
 
 
 def read_without(cluster, tree, name):
-    """Read everything while a storage node is away: what is missing elsewhere shows."""
+    """Read everything with one storage node suspended, exposing damage on the others."""
     cluster.kill(name, signal.SIGSTOP)
     try:
         remount(cluster)
@@ -74,21 +76,21 @@ def read_without(cluster, tree, name):
     all_in(cluster)
 
 
-def test_nothing_is_wrong_with_what_was_just_written(cluster, tree):
+def test_scrub_finds_no_damage_in_new_data(cluster, tree):
     scrub(cluster, "--deep")
     assert findings(cluster, "--all") == []
     stored = storage_status(cluster.status(), VICTIM)
     assert stored["scrub_damaged"] == 0
 
 
-def test_damage_at_rest_is_reported_named_and_mended(cluster, tree):
+def test_damage_at_rest_is_reported_with_its_files_and_repaired(cluster, tree):
     flipped = sum(flip(p, every=300_000, seed=n) for n, p in enumerate(volumes(cluster, VICTIM)))
     assert flipped
     scrub(cluster, "--node", VICTIM, "--report")
-    found = findings(cluster, "--files")
-    assert found
-    assert all(f["state"] == "open" and f["where"].startswith(VICTIM) for f in found)
-    named = {path.removeprefix("/tree/") for f in found for path in f["files"]}
+    reported = findings(cluster, "--files")
+    assert reported
+    assert all(f["state"] == "open" and f["where"].startswith(VICTIM) for f in reported)
+    named = {path.removeprefix("/tree/") for f in reported for path in f["files"]}
     assert named & set(tree)
     scrub(cluster, "--node", VICTIM)
     assert findings(cluster) == []
@@ -101,17 +103,19 @@ def test_damage_at_rest_is_reported_named_and_mended(cluster, tree):
 
 
 def repaired(cluster, name, since_ms):
-    """Wait until what a node lost after `since_ms` was made anew, by a job nobody asked for."""
+    """Wait until the fragments that a node lost after `since_ms` are rebuilt automatically."""
 
-    def told():
+    def rebuilt():
         status = cluster.status()
         seen = storage_status(status, name)["lost_ms"] > since_ms
         return seen and not any("lost fragments" in p for p in status["problems"])
 
-    until(told, seconds=full(300, 60) * LENIENT, what=f"what {name} lost is made anew")
+    until(
+        rebuilt, seconds=full(300, 60) * LENIENT, what=f"the lost fragments of {name} are rebuilt"
+    )
 
 
-def test_a_lost_volume_is_made_anew_unasked(cluster, tree):
+def test_a_lost_volume_is_rebuilt_automatically(cluster, tree):
     since_ms = time.time() * 1000
     stop(cluster, VICTIM)
     for path in volumes(cluster, VICTIM):
@@ -123,7 +127,7 @@ def test_a_lost_volume_is_made_anew_unasked(cluster, tree):
     assert scrub(cluster, "--deep")["findings"] == 0
 
 
-def test_an_older_copy_of_a_disks_logs_is_completed_unasked(cluster, tree):
+def test_a_disk_restored_from_an_old_copy_is_repaired_automatically(cluster, tree):
     stop(cluster, VICTIM)
     older = {path: path.read_bytes() for path in volumes(cluster, VICTIM)}
     cluster.up()
@@ -148,7 +152,7 @@ def test_an_older_copy_of_a_disks_logs_is_completed_unasked(cluster, tree):
     all_in(cluster)
 
 
-def test_one_file_can_be_proved(cluster, tree):
+def test_a_single_file_can_be_scrubbed(cluster, tree):
     for number, path in enumerate(volumes(cluster, VICTIM)):
         flip(path, every=100_000, seed=40 + number)
     scrub(cluster, cluster.mount / "tree" / "large")
@@ -158,14 +162,14 @@ def test_one_file_can_be_proved(cluster, tree):
     read_without(cluster, tree, "storage2")
 
 
-def test_a_read_of_damage_has_it_mended(cluster, tree):
+def test_reading_damaged_data_triggers_its_repair(cluster, tree):
     for number, path in enumerate(volumes(cluster, VICTIM)):
         flip(path, every=20_000, seed=80 + number)
     repaired = storage_status(cluster.status(), VICTIM)["scrub_repaired"]
     remount(cluster)
     assert_same(tree, cluster.mount / "tree")
 
-    def mended():
+    def was_repaired():
         return storage_status(cluster.status(), VICTIM)["scrub_repaired"] > repaired
 
-    until(mended, seconds=30 * LENIENT, what="what a read refused is mended")
+    until(was_repaired, seconds=30 * LENIENT, what="the damage found by reads is repaired")

@@ -29,15 +29,15 @@ class Site(Cluster):
         super().__init__(base / "state", base / "mnt")
         self.name = name
 
-    def admin(self, *words: object, check: bool = True):
-        return cfs(*words, "--dir", self.state / "admin", check=check)
+    def admin(self, *args: object, check: bool = True):
+        return cfs(*args, "--dir", self.state / "admin", check=check)
 
-    def ask(self, *words: object):
-        return json.loads(self.admin(*words, "--json").stdout)
+    def query(self, *args: object):
+        return json.loads(self.admin(*args, "--json").stdout)
 
     def follow(self, primary: Site) -> None:
         invitation = primary.state.parent / "invitation"
-        invitation.write_text(primary.ask("site", "invite", self.name)["invitation"])
+        invitation.write_text(primary.query("site", "invite", self.name)["invitation"])
         self.up("--name", self.name, "--follow", invitation, "--metrics", *TINY)
         self.admin("admin", "set", "site_period_s", 1)
         self.catch_up(primary)
@@ -46,7 +46,9 @@ class Site(Cluster):
         marker = f"marker-{time.monotonic_ns()}"
         cfs("sync", primary.mount)
         (primary.mount / marker).touch()
-        until((self.mount / marker).exists, seconds=WAIT_S, what=lambda: self.ask("site", "status"))
+        until(
+            (self.mount / marker).exists, seconds=WAIT_S, what=lambda: self.query("site", "status")
+        )
 
     def until_problem(self, text: str) -> None:
         until(
@@ -83,7 +85,7 @@ def sites(tmp_path: Path) -> Iterator[tuple[Site, Site]]:
 
 def destroy_files(a: Site, b: Site) -> None:
     """Take the local snapshot `mine` at b; then do at a what ransomware would."""
-    assert b.ask("snapshot", "create", "mine")["local"]
+    assert b.query("snapshot", "create", "mine")["local"]
     (a.mount / "dir/small").write_text("encrypted")
     (a.mount / "dir/large").unlink()
     a.admin("snapshot", "create", "mine")
@@ -103,8 +105,8 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     a.admin("snapshot", "delete", "mine")
     until(lambda: list((b.mount / ".snapshots").glob("local-daily-*")), seconds=WAIT_S, what="none")
 
-    assert a.ask("site", "throttle", "256K")["rate"] == 256 << 10
-    until(lambda: b.ask("site", "status")["rate"], seconds=WAIT_S, what="the limit is unknown")
+    assert a.query("site", "throttle", "256K")["rate"] == 256 << 10
+    until(lambda: b.query("site", "status")["rate"], seconds=WAIT_S, what="the limit is unknown")
     began = time.monotonic()
     (a.mount / "slow").write_bytes(random.Random(2).randbytes(MIB))
     for _ in range(2):  # the second pass makes up for the burst of the first
@@ -113,11 +115,11 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     assert b.metric("cfs_site_received_bytes_total") > 2 * MIB
     a.admin("site", "throttle", "none")
 
-    assert b.ask("site", "pause")["paused"]
+    assert b.query("site", "pause")["paused"]
     (a.mount / "late").write_text("written while paused")
     cfs("sync", a.mount)
     a.until_problem("paused: run cfs site resume at site-b")
-    assert a.ask("site", "resume")["paused"]
+    assert a.query("site", "resume")["paused"]
     until(lambda: (b.metric("cfs_site_lag_seconds") or 0) > 4, seconds=WAIT_S, what="no lag")
     assert "paused" in b.admin("failover", "site-b", check=False).stderr
     assert not (b.mount / "late").exists()
@@ -135,13 +137,13 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     b.catch_up(a)
     assert (a.mount / "dir/large").read_bytes() == LARGE
     b.assert_keeps_files()
-    assert [s["local"] for s in b.ask("snapshot", "list")["schedules"]] == [True]
-    assert "mine" not in [s["name"] for s in a.ask("snapshot", "list")["snapshots"]]
+    assert [s["local"] for s in b.query("snapshot", "list")["schedules"]] == [True]
+    assert "mine" not in [s["name"] for s in a.query("snapshot", "list")["snapshots"]]
 
 
 @pytest.mark.acceptance
 def test_a_lost_primary_is_rebuilt_and_local_snapshots_outlast_its_keys(sites, tmp_path):
-    """The steps of docs/sites.md, "Rebuild a site that is gone for good"."""
+    """Follows the steps in docs/sites.md for rebuilding a permanently lost site."""
     a, b = sites
     destroy_files(a, b)
     a.down()

@@ -20,13 +20,13 @@ GROUPS = 16
 
 
 @contextlib.contextmanager
-def service(address, *words):
+def service(address, *args):
     """Start `cfs WORDS` as a service of Type=notify; yield it and the socket that it notifies."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0{address}")
         systemd.settimeout(120)
         process = subprocess.Popen(
-            [sys.executable, "-m", "cfs.cli.main", *map(str, words)],
+            [sys.executable, "-m", "cfs.cli.main", *map(str, args)],
             env={**os.environ, "NOTIFY_SOCKET": f"@{address}"},
         )
         try:
@@ -43,11 +43,11 @@ def test_a_mount_waits_for_its_cluster_is_ready_when_mounted_and_stops_when_busy
     failed = cfs("mount", "--wait", 0, "--dir", client, point, check=False)
     assert (failed.returncode, "no meta node" in failed.stderr) == (3, True)
     with contextlib.ExitStack() as running:
-        words = ("mount", "--foreground", "--wait", 120, "--dir", client, point)
-        daemon, of_mount = running.enter_context(service(f"cfs{os.getpid()}-mount", *words))
+        args = ("mount", "--foreground", "--wait", 120, "--dir", client, point)
+        daemon, of_mount = running.enter_context(service(f"cfs{os.getpid()}-mount", *args))
         assert of_mount.recv(1000).startswith(b"STATUS=Waiting for the cluster")
-        words = ("serve", "meta", "--dir", meta)
-        _, of_meta = running.enter_context(service(f"cfs{os.getpid()}-meta", *words))
+        args = ("serve", "meta", "--dir", meta)
+        _, of_meta = running.enter_context(service(f"cfs{os.getpid()}-meta", *args))
         running.callback(cfs, "umount", "--force", cluster.mount, check=False)
         running.callback(cfs, "umount", "--force", point, check=False)
         assert of_meta.recv(1000).startswith(b"READY=1")

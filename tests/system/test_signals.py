@@ -1,4 +1,4 @@
-"""Signals while the cluster does not answer: nobody gets EINTR from a file, and nobody is kept."""
+"""While the cluster is unresponsive, signals cause no EINTR and killed callers can exit."""
 
 import subprocess
 import sys
@@ -32,9 +32,9 @@ os.listdir(sys.argv[1] + "/never listed")
 """
 
 
-def started(script, place):
+def started(script, directory):
     process = subprocess.Popen(
-        [sys.executable, "-c", script, place], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        [sys.executable, "-c", script, directory], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         text=True,
     )  # fmt: skip
     assert process.stdout.readline() == "ready\n"
@@ -42,22 +42,22 @@ def started(script, place):
 
 
 def test_a_timer_interrupts_no_operation_on_a_file(cluster, stopped):
-    stop, go = stopped
+    stop, resume = stopped
     process = started(WITH_TIMER, cluster.mount)
     try:
         stop()
         process.stdin.write("go\n")
         process.stdin.flush()
-        time.sleep(4)  # twice the patience with callers that are killed
+        time.sleep(4)  # twice the grace period for killed callers
         assert process.poll() is None
-        go()
+        resume()
         assert process.communicate(timeout=60)[0] == "done\n"
     finally:
         process.kill()
         process.wait()
 
 
-def test_who_is_killed_is_not_kept_by_a_cluster_that_is_gone(cluster, stopped):
+def test_a_killed_process_exits_while_the_cluster_is_unresponsive(cluster, stopped):
     stop, _ = stopped
     (cluster.mount / "never listed").mkdir()
     process = started(WAITING, cluster.mount)

@@ -1,4 +1,4 @@
-"""Two sites on this machine: one writes, the other follows, takes over, and is followed."""
+"""Two sites on this machine: replication, failover and failback."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from tests.system.cluster import LENIENT, Cluster, answer, cfs, full, let_others
 
 SMALL = ("--meta", 1, "--groups", 32)
 OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
-"""Each site has a profile of its own."""
+"""The secondary's options: its erasure profile differs from the primary's."""
 FILES = full(2000, 60)
 LATE = full(20_000, 200)
 MANY = full(100_000, 100)
 LARGE = ("late", "many")
-"""Directories whose files are compared by what a listing tells."""
+"""Large directories, compared by their listings instead of their contents."""
 
 
 def site_status(cluster: Cluster) -> dict:
@@ -44,82 +44,82 @@ def site_status(cluster: Cluster) -> dict:
 
 
 def tree(cluster: Cluster) -> dict[str, Any]:
-    """Spell the whole tree out: inode numbers, rights, links, times, attributes, bytes."""
-    found: dict[str, Any] = {}
+    """Describe the whole tree: inode numbers, modes, links, times, xattrs and contents."""
+    entries: dict[str, Any] = {}
     for top, directories, files in os.walk(cluster.mount):
         directories[:] = [name for name in directories if name not in LARGE]
         for name in [*directories, *files]:
             path = Path(top, name)
-            with contextlib.suppress(OSError):  # it may go when the next moment is shown
+            with contextlib.suppress(OSError):  # the next recovery point may remove the file
                 is_file = path.is_file() and not path.is_symlink()
-                about = path.lstat()
-                found[str(path.relative_to(cluster.mount))] = (
-                    about.st_ino, about.st_mode, about.st_nlink, about.st_size, about.st_mtime_ns,
+                info = path.lstat()
+                entries[str(path.relative_to(cluster.mount))] = (
+                    info.st_ino, info.st_mode, info.st_nlink, info.st_size, info.st_mtime_ns,
                     sorted((n, os.getxattr(path, n)) for n in os.listxattr(path) if is_file),
                     hashlib.sha256(path.read_bytes()).digest() if is_file else b"",
                 )  # fmt: skip
-    return found
+    return entries
 
 
 def listing(directory: Path) -> dict[str, tuple[int, int, int]]:
-    """Spell a large directory out: inode numbers, sizes, times."""
+    """Describe a large directory by inode numbers, sizes and times."""
     return {
-        path.name: (about.st_ino, about.st_size, about.st_mtime_ns)
+        path.name: (info.st_ino, info.st_size, info.st_mtime_ns)
         for path in directory.iterdir()
-        if (about := path.stat())
+        if (info := path.stat())
     }
 
 
 def until_seen(cluster: Cluster, moment_ms: int) -> None:
     until(
         lambda: (site_status(cluster).get("moment_ms") or 0) > moment_ms,
-        seconds=90, what=f"nothing new came: {site_status(cluster)}",
+        seconds=90, what=f"a newer recovery point arrives: {site_status(cluster)}",
     )  # fmt: skip
 
 
-def until_same(one: Cluster, other: Cluster) -> None:
+def until_same(first: Cluster, other: Cluster) -> None:
     def differs() -> str:
-        ours, theirs = tree(one), tree(other)
+        ours, theirs = tree(first), tree(other)
         return str({n: (ours.get(n), theirs.get(n)) for n in ours.keys() | theirs.keys()
                     if ours.get(n) != theirs.get(n)})  # fmt: skip
 
-    until(lambda: tree(one) == tree(other), seconds=90, what=differs)
+    until(lambda: tree(first) == tree(other), seconds=90, what=differs)
 
 
 def set_aside(cluster: Cluster) -> dict[str, Path]:
     """Return the file of every change that is set aside, by the path that it is listed under."""
-    told = json.loads(answer("site", "conflicts", "--dir", cluster.state / "admin").stdout)
-    return {one["path"]: cluster.mount / one["beside"].lstrip("/") for one in told}
+    result = json.loads(answer("site", "conflicts", "--dir", cluster.state / "admin").stdout)
+    return {entry["path"]: cluster.mount / entry["beside"].lstrip("/") for entry in result}
 
 
 def signal_metas(cluster: Cluster, number: int) -> None:
-    """Have a site neither hear nor answer, or go on."""
+    """Send a signal to a site's metadata nodes, to suspend or resume them."""
     for name in cluster.nodes("meta"):
         cluster.kill(name, number)
 
 
 class Load(threading.Thread):
-    """Makes numbered files, each synced before the next, until its mount takes no more."""
+    """A thread that creates and syncs numbered files until its mount returns an error."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(daemon=True)
         self.directory = directory
         self.done: list[float] = []
-        """When each was finished."""
+        """The completion time of each file."""
         directory.mkdir()
 
     def run(self) -> None:
         with contextlib.suppress(OSError):
             for number in range(100_000):
-                made = os.open(self.directory / f"{number}", os.O_CREAT | os.O_WRONLY)
-                os.write(made, b"%d" % number)
-                os.fsync(made)
-                os.close(made)
+                fd = os.open(self.directory / f"{number}", os.O_CREAT | os.O_WRONLY)
+                os.write(fd, b"%d" % number)
+                os.fsync(fd)
+                os.close(fd)
                 self.done.append(time.time())
 
-    def judge(self, shown: Path, until: float) -> None:
-        """See that a tree has the first files, and all that were finished before `until`."""
-        numbers = sorted(int(entry.name) for entry in (shown / self.directory.name).iterdir())
+    def check_prefix(self, root: Path, until: float) -> None:
+        """Check that a tree has a prefix of the files, with all finished before `until`."""
+        numbers = sorted(int(entry.name) for entry in (root / self.directory.name).iterdir())
         assert numbers == list(range(len(numbers)))
         assert len(numbers) >= sum(at < until for at in self.done)
 
@@ -150,79 +150,79 @@ def sites(tmp_path_factory):
         a.down()
 
 
-def refused(*words: object) -> str:
-    """Type what must be refused; give what it says, in one sentence and without a trace."""
-    done = cfs(*words, check=False)
+def refused(*args: object) -> str:
+    """Run a command that must fail without a traceback, and return its stderr."""
+    done = cfs(*args, check=False)
     assert done.returncode, done.stdout
     assert "Traceback" not in done.stderr
     return done.stderr
 
 
-def test_invitations_are_refused_by_name(sites, tmp_path):
+def test_invalid_invitations_get_specific_errors(sites, tmp_path):
     a, _ = sites
-    known = a.state.parents[1] / "invitation"
+    invitation = a.state.parents[1] / "invitation"
     make = ("cluster", "init", "--host", "127.0.0.1", "--port", 7001, "--name", "site-c")
 
-    said = refused(*make, "--dir", tmp_path / "used", "--follow", known)
-    assert "this invitation was used already: make a new one with cfs site invite" in said
+    error = refused(*make, "--dir", tmp_path / "used", "--follow", invitation)
+    assert "this invitation was used already: make a new one with cfs site invite" in error
 
     ended = tmp_path / "ended"
-    made = ask_admin(a.state / "admin", TokenCreate(role="site", valid_s=1))
-    ended.write_text(made.token)
-    until(lambda: time.time() * 1000 > made.expires_ms + 1000, seconds=10, what="the clock")
-    said = refused(*make, "--dir", tmp_path / "late", "--follow", ended)
-    assert "this invitation has expired" in said
-    assert "cfs site invite" in said
+    created = ask_admin(a.state / "admin", TokenCreate(role="site", valid_s=1))
+    ended.write_text(created.token)
+    until(lambda: time.time() * 1000 > created.expires_ms + 1000, seconds=10, what="the clock")
+    error = refused(*make, "--dir", tmp_path / "late", "--follow", ended)
+    assert "this invitation has expired" in error
+    assert "cfs site invite" in error
 
     other = tmp_path / "token"
     other.write_text(cfs("node", "token", "--dir", a.state / "admin", "--role", "client").stdout)
-    said = refused(*make, "--dir", tmp_path / "other", "--follow", other)
-    assert "is for the role client, not site" in said
+    error = refused(*make, "--dir", tmp_path / "other", "--follow", other)
+    assert "is for the role client, not site" in error
 
 
-def test_who_holds_data_follows_nobody(sites, tmp_path):
+def test_an_existing_cluster_cannot_become_a_secondary(sites, tmp_path):
     a, b = sites
-    known = a.state.parents[1] / "invitation"
+    invitation = a.state.parents[1] / "invitation"
     up = ("up", "--no-trial", "--follow")
-    said = refused(*up, known, "--state", a.state, "--mount", a.mount)
-    assert "holds a cluster that does not follow the one" in said
+    error = refused(*up, invitation, "--state", a.state, "--mount", a.mount)
+    assert "holds a cluster that does not follow the one" in error
     stranger = tmp_path / "stranger"
     authority = Authority.create(bytes(16), now_s=int(time.time()))
     token = issue_token(authority, role="site", addresses=(("127.0.0.1", 7001),),
                         now_s=int(time.time()), entropy=SystemEntropy())  # fmt: skip
     stranger.write_text(token.encode())
-    said = refused(*up, stranger, "--state", b.state, "--mount", b.mount)
-    assert "holds a cluster that does not follow the one" in said
-    said = refused("cluster", "init", "--host", "127.0.0.1", "--port", 7001,
-                   "--dir", b.state / "meta1", "--follow", known)  # fmt: skip
-    assert "holds a node already: choose an empty directory" in said
+    error = refused(*up, stranger, "--state", b.state, "--mount", b.mount)
+    assert "holds a cluster that does not follow the one" in error
+    error = refused("cluster", "init", "--host", "127.0.0.1", "--port", 7001,
+                   "--dir", b.state / "meta1", "--follow", invitation)  # fmt: skip
+    assert "holds a node already: choose an empty directory" in error
 
 
 def test_both_sites_are_listed(sites):
     a, b = sites
     for cluster, names in ((a, ["site-a", "site-b"]), (b, ["site-b", "site-a"])):
-        told = json.loads(answer("site", "list", "--dir", cluster.state / "admin").stdout)
-        assert [one["name"] for one in told] == names
-        assert {one["name"]: one["role"] for one in told} == {
+        result = json.loads(answer("site", "list", "--dir", cluster.state / "admin").stdout)
+        assert [entry["name"] for entry in result] == names
+        assert {entry["name"]: entry["role"] for entry in result} == {
             "site-a": "writes", "site-b": "follows"
         }  # fmt: skip
-        shown = cfs("status", "--dir", cluster.state / "admin").stdout
-        assert "everything up to" in shown
-    said = refused("site", "forget", "site-a", "--dir", b.state / "admin")
-    assert "site-a writes, not site-b" in said
-    said = refused("site", "forget", "site-x", "--dir", a.state / "admin")
-    assert "it knows site-b" in said
+        output = cfs("status", "--dir", cluster.state / "admin").stdout
+        assert "everything up to" in output
+    error = refused("site", "forget", "site-a", "--dir", b.state / "admin")
+    assert "site-a writes, not site-b" in error
+    error = refused("site", "forget", "site-x", "--dir", a.state / "admin")
+    assert "it knows site-b" in error
 
 
-def test_one_follows_and_takes_over_and_back(sites):
+def test_replication_and_planned_failover_in_both_directions(sites):
     a, b = sites
     until_same(a, b)
     with pytest.raises(OSError, match="Read-only") as raised:
         (b.mount / "new").touch()
     assert raised.value.errno == errno.EROFS
 
-    for words in (("key", "rotate"), ("trash", "keep", "1d"), ("snapshot", "delete", "mine")):
-        assert "site-b follows site-a" in refused(*words, "--dir", b.state / "admin")
+    for args in (("key", "rotate"), ("trash", "keep", "1d"), ("snapshot", "delete", "mine")):
+        assert "site-b follows site-a" in refused(*args, "--dir", b.state / "admin")
     assert "repair it there" in refused("admin", "fsck", "--repair", "--dir", b.state / "admin")
 
     for number in range(FILES):
@@ -245,8 +245,8 @@ def test_one_follows_and_takes_over_and_back(sites):
     (a.mount / "last").write_text("written just before")
     with (b.mount / "large").open("rb") as opened:
         began = time.monotonic()
-        told = json.loads(answer("failover", "site-b", "--dir", a.state / "admin").stdout)
-        assert told["lost_ms"] == 0
+        result = json.loads(answer("failover", "site-b", "--dir", a.state / "admin").stdout)
+        assert result["lost_ms"] == 0
         (b.mount / "new").write_text("by b")
         assert time.monotonic() - began < 15 * LENIENT
         assert opened.read() == (a.mount / "large").read_bytes()
@@ -261,13 +261,13 @@ def test_one_follows_and_takes_over_and_back(sites):
 
 
 def logged(cluster: Cluster, event: str) -> list[dict[str, int]]:
-    """Give the figures that the metadata node logged with an event."""
+    """Return the numeric fields of each `event` line in the metadata node's log."""
     lines = [line for log in cluster.state.glob("meta1/log/*.log")
              for line in log.read_text().splitlines() if event in line]  # fmt: skip
     return [{k: int(v) for k, v in re.findall(r"(\w+)\W+(\d+)\b", line)} for line in lines]
 
 
-def test_ten_changes_cost_ten_however_many_files_there_are(sites):
+def test_replication_traffic_depends_on_changes_not_on_file_count(sites):
     a, b = sites
     until_same(a, b)
     before = len(logged(b, "moment_shown"))
@@ -275,11 +275,11 @@ def test_ten_changes_cost_ten_however_many_files_there_are(sites):
         (a.mount / "dir" / f"f{number}").write_bytes(random.Random(number).randbytes(100_000))
     cfs("sync", a.mount)
     until_same(a, b)
-    came = logged(b, "moment_shown")[before:]
-    assert 1_000_000 <= sum(one["data"] for one in came) < 1_200_000
-    assert sum(one["records"] for one in came) < 400
+    applied = logged(b, "moment_shown")[before:]
+    assert 1_000_000 <= sum(entry["data"] for entry in applied) < 1_200_000
+    assert sum(entry["records"] for entry in applied) < 400
 
-    signal_metas(b, signal.SIGSTOP)  # it hears nothing for a while
+    signal_metas(b, signal.SIGSTOP)  # the secondary is offline for a while
     before = len(logged(b, "moment_shown"))
     (a.mount / "late").mkdir()
     for number in range(LATE):
@@ -287,15 +287,15 @@ def test_ten_changes_cost_ten_however_many_files_there_are(sites):
     cfs("sync", a.mount)
     signal_metas(b, signal.SIGCONT)
     until_seen(b, time.time_ns() // 1_000_000)
-    came = logged(b, "moment_shown")[before:]  # what is packed later changes anew
-    assert sum(one["records"] for one in came) < 8 * LATE + 400
+    applied = logged(b, "moment_shown")[before:]  # later packing changes the records again
+    assert sum(entry["records"] for entry in applied) < 8 * LATE + 400
     assert listing(b.mount / "late") == listing(a.mount / "late")
     until_same(a, b)
-    held = sorted(one["held_ms"] for one in logged(a, "moment_held"))
+    held = sorted(entry["held_ms"] for entry in logged(a, "moment_held"))
     assert held[int(0.99 * (len(held) - 1))] < 50 * LENIENT
 
 
-def test_what_a_sudden_end_costs_is_never_more_than_was_said(sites):
+def test_a_forced_failover_loses_no_more_than_it_reports(sites):
     a, b = sites
     (a.mount / "many").mkdir()
     for number in range(MANY):
@@ -308,36 +308,36 @@ def test_what_a_sudden_end_costs_is_never_more_than_was_said(sites):
     for load in loads:
         load.start()
     for _ in range(8):
-        known = site_status(b)["moment_ms"] / 1000
+        recovery_point = site_status(b)["moment_ms"] / 1000
         for load in loads:
-            load.judge(b.mount, known)
+            load.check_prefix(b.mount, recovery_point)
         time.sleep(0.5)
     a.kill_all()
-    said = refused("failover", "site-b", "--dir", b.state / "admin")
-    assert "site-a did not hand over" in said
-    assert "--accept-loss" in said
+    error = refused("failover", "site-b", "--dir", b.state / "admin")
+    assert "site-a did not hand over" in error
+    assert "--accept-loss" in error
     began = time.time()
-    told = answer("failover", "site-b", "--dir", b.state / "admin", "--accept-loss").stdout
+    result = answer("failover", "site-b", "--dir", b.state / "admin", "--accept-loss").stdout
     (b.mount / "first").write_text("by b")
     took_s = time.time() - began
     print(f"from the command to the first write: {took_s:.1f} s, with {MANY} files")
     assert took_s < 30 * LENIENT
     for load in loads:
-        load.judge(b.mount, began - json.loads(told)["lost_ms"] / 1000)
+        load.check_prefix(b.mount, began - json.loads(result)["lost_ms"] / 1000)
     assert len(list((b.mount / "many").iterdir())) == MANY
 
     a.up(*SMALL)
-    until(lambda: site_status(a)["role"] == "aside", seconds=30, what="a goes on writing")
+    until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
     answer("failback", "--dir", a.state / "admin", timeout=100)
     assert site_status(a)["role"] == "writes"
     for load in loads:  # nothing that was acknowledged is missing
-        load.judge(a.mount, time.time())
+        load.check_prefix(a.mount, time.time())
     assert (a.mount / "first").read_text() == "by b"
     for load in loads:  # every later failback would copy them into its snapshot
         shutil.rmtree(a.mount / load.directory.name)
 
 
-def test_both_wrote_while_they_were_cut_off(sites):
+def test_failback_after_both_sites_wrote_during_a_partition(sites):
     a, b = sites
     for name in ("both", "gone", "linked", "moved"):
         (a.mount / name).write_text("before")
@@ -376,7 +376,11 @@ def test_both_wrote_while_they_were_cut_off(sites):
     cfs("sync", a.mount)
     assert site_status(a)["role"] == "writes"
     signal_metas(b, signal.SIGCONT)
-    until(lambda: site_status(a)["role"] == "aside", seconds=5 * LENIENT, what="a goes on writing")
+    until(
+        lambda: site_status(a)["role"] == "aside",
+        seconds=5 * LENIENT,
+        what="site-a becomes read-only",
+    )
     with pytest.raises(OSError, match="Read-only"):
         (a.mount / "more").touch()
 
@@ -389,9 +393,9 @@ def test_both_wrote_while_they_were_cut_off(sites):
     others = ["/alike", "/left/new", "/linked", "/moved-by-a", "/name"]
     for cluster in (a, b):
         cfs("admin", "fsck", "--dir", cluster.state / "admin")
-        told = set_aside(cluster)
-        assert set(told) == {"/both", "/gone", "/right", *others}
-    assert told["/both"].read_text() == "changed by a, later"
+        result = set_aside(cluster)
+        assert set(result) == {"/both", "/gone", "/right", *others}
+    assert result["/both"].read_text() == "changed by a, later"
 
     assert "at the primary, site-a" in refused("site", "apply", "/both", "--dir", b.state / "admin")
     assert "is set aside at" in refused("site", "discard", "/dir", "--dir", a.state / "admin")
@@ -406,7 +410,7 @@ def test_both_wrote_while_they_were_cut_off(sites):
     assert list(set_aside(a)) == ["/both"]
     set_aside(a)["/both"].unlink()
     cfs("key", "rotate", "--dir", a.state / "admin")
-    (a.mount / "sealed-anew").write_bytes(bytes(range(254)) * 400)
+    (a.mount / "after-rotation").write_bytes(bytes(range(254)) * 400)
     cfs("sync", a.mount)
     until_same(a, b)
     assert "no file" in cfs("site", "conflicts", "--dir", a.state / "admin").stdout
@@ -425,24 +429,24 @@ def diverge(a: Cluster, b: Cluster, work: Callable[[Cluster, str], None]) -> Non
     work(a, "a")
     cfs("sync", a.mount)
     signal_metas(b, signal.SIGCONT)
-    until(lambda: site_status(a)["role"] == "aside", seconds=30, what="a goes on writing")
+    until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
 
 
-def run(*words: object, **more: Any) -> str:
-    command = list(map(str, words))
+def run(*args: object, **more: Any) -> str:
+    command = list(map(str, args))
     done = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False, **more)
     assert not done.returncode, done.stderr
     return done.stdout.strip()
 
 
-def git(tree: Path, *words: str) -> str:
-    return run("git", "-C", tree, "-c", "user.name=test", "-c", "user.email=test@localhost", *words)
+def git(tree: Path, *args: str) -> str:
+    return run("git", "-C", tree, "-c", "user.name=test", "-c", "user.email=test@localhost", *args)
 
 
-def commit(tree: Path, who: str) -> None:
-    (tree / who).write_text(who)
-    git(tree, "add", who)
-    git(tree, "commit", "-qm", who)
+def commit(tree: Path, author: str) -> None:
+    (tree / author).write_text(author)
+    git(tree, "add", author)
+    git(tree, "commit", "-qm", author)
 
 
 INSERT = """
@@ -475,10 +479,10 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     commit(a.mount / "repo", "common")
     run(sys.executable, "-c", INSERT, a.mount / "app.db", "common")
 
-    def work(site: Cluster, who: str) -> None:
-        run(sys.executable, "-c", INSERT, site.mount / "app.db", who)
-        commit(site.mount / "repo", who)
-        (site.mount / "home" / {"a": "ann", "b": "bob"}[who] / "notes").write_text(who)
+    def work(site: Cluster, author: str) -> None:
+        run(sys.executable, "-c", INSERT, site.mount / "app.db", author)
+        commit(site.mount / "repo", author)
+        (site.mount / "home" / {"a": "ann", "b": "bob"}[author] / "notes").write_text(author)
         if site is a:
             git(a.mount / "repo", "gc", "-q")
             cfs("s3", "key", "remove", revoked, *at_a)
@@ -494,7 +498,7 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     assert set((b.mount / ".snapshots").iterdir()) == snapshots
     assert not (b.mount / "home/ann/notes").exists()
 
-    told = answer("failback", *at_a, timeout=200).stdout.splitlines()[-1]
+    result = answer("failback", *at_a, timeout=200).stdout.splitlines()[-1]
     assert rows(a.mount / "app.db") == {"common": 50, "b": 50}
     git(a.mount / "repo", "fsck", "--strict")
     assert git(a.mount / "repo", "log", "--format=%s").split() == ["b", "common"]
@@ -506,8 +510,8 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     listed = set_aside(a)
     assert {"/app.db-wal", "/repo/a", "snapshot:late"} <= set(listed)
     assert all(path.is_file() for path in listed.values())
-    for name, who in zip(json.loads(told)["result"]["snapshots"][1:], "ab", strict=True):
-        assert git(a.mount / ".snapshots" / name / "repo", "log", "-1", "--format=%s") == who
+    for name, author in zip(json.loads(result)["result"]["snapshots"][1:], "ab", strict=True):
+        assert git(a.mount / ".snapshots" / name / "repo", "log", "-1", "--format=%s") == author
 
     assert "can only be replaced whole" in refused("site", "apply", "/repo/a", *at_a)
     cfs("site", "apply", "/repo", "/app.db-wal", *at_a)
@@ -522,16 +526,16 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
 @pytest.mark.acceptance
 def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_path):
     a, b = sites
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
-    if not found:
+    versions = sorted(Path("/usr/lib/postgresql").glob("*/bin"))
+    if not versions:
         pytest.skip("PostgreSQL is not installed")
     let_others_in(a.mount, b.mount, tmp_path)
     (a.mount / "pg").mkdir()
     for path in (a.mount / "pg", tmp_path):
         shutil.chown(path, "postgres", "postgres")
 
-    def postgres(program: str, *words: object) -> str:
-        return run(found[-1] / program, *words, user="postgres", cwd="/")
+    def postgres(program: str, *args: object) -> str:
+        return run(versions[-1] / program, *args, user="postgres", cwd="/")
 
     def query(site: Cluster, text: str, stop: str = "fast") -> str:
         control = ("pg_ctl", "-D", site.mount / "pg", "-w", "-t", 500)
@@ -541,10 +545,8 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
         finally:
             postgres(*control, "-m", stop, "stop")
 
-    def work(site: Cluster, who: str) -> None:
-        text = (
-            f"create table {who}(x int); insert into t select '{who}' from generate_series(1, 99)"
-        )
+    def work(site: Cluster, author: str) -> None:
+        text = f"create table {author}(x int); insert into t select '{author}' from generate_series(1, 99)"
         query(site, text, "immediate" if site is a else "fast")
 
     postgres("initdb", "-D", a.mount / "pg", "--data-checksums", "--wal-segsize=1", "--no-sync")
@@ -564,15 +566,15 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
     postgres("pg_checksums", "-D", a.mount / "pg", "--check")
 
 
-def test_a_site_is_forgotten_and_writes_alone(sites):
+def test_both_sites_accept_writes_after_site_forget(sites):
     a, b = sites
-    told = answer("site", "forget", "site-b", "--dir", a.state / "admin").stdout
-    assert json.loads(told)["site"] == "site-b"
+    result = answer("site", "forget", "site-b", "--dir", a.state / "admin").stdout
+    assert json.loads(result)["site"] == "site-b"
     assert len(json.loads(cfs("site", "list", "--dir", a.state / "admin", "--json").stdout)) == 1
-    said = refused("failover", "site-a", "--dir", a.state / "admin")
-    assert "site-a has no other site: cfs site invite makes one possible" in said
-    said = refused("failback", "--dir", a.state / "admin")
-    assert "site-a has no other site, so there is nothing to bring back" in said
+    error = refused("failover", "site-a", "--dir", a.state / "admin")
+    assert "site-a has no other site: cfs site invite makes one possible" in error
+    error = refused("failback", "--dir", a.state / "admin")
+    assert "site-a has no other site, so there is nothing to bring back" in error
     jobs = json.loads(cfs("admin", "jobs", "--dir", a.state / "admin", "--json").stdout)
     assert not [job for job in jobs if job["state"] == "failed"]
     assert "is the only site" in cfs("site", "status", "--dir", a.state / "admin").stdout
@@ -580,7 +582,7 @@ def test_a_site_is_forgotten_and_writes_alone(sites):
     until(
         lambda: not cfs("failover", "site-b", "--dir", b.state / "admin", "--accept-loss",
                         check=False).returncode,
-        seconds=60, what="b cannot be made to write",
+        seconds=60, what="site-b is promoted",
     )  # fmt: skip
     (b.mount / "alone").write_text("b, too")
     assert (a.mount / "alone").read_text() == "a goes on"

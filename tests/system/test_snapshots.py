@@ -1,4 +1,4 @@
-"""Snapshots of a live cluster: one moment of all shards, equal to what was frozen, for ever."""
+"""Snapshots of a live cluster are consistent across shards and never change."""
 
 import contextlib
 import errno
@@ -35,24 +35,24 @@ def listed(top):
 
 
 def picture(top):
-    """Spell a tree out: what `ls -lR`, `getfattr` and `md5sum` would say."""
+    """Describe a tree: the attributes, xattrs, hard links and content digest of each entry."""
     seen = {}
     links = {}
     for path in sorted(top.rglob("*")):
-        found = path.lstat()
+        info = path.lstat()
         inside = str(path.relative_to(top))
-        is_directory = stat.S_ISDIR(found.st_mode)
+        is_directory = stat.S_ISDIR(info.st_mode)
         more = ""
-        if stat.S_ISREG(found.st_mode):
+        if stat.S_ISREG(info.st_mode):
             more = hashlib.sha256(path.read_bytes()).hexdigest()
-        elif stat.S_ISLNK(found.st_mode):
+        elif stat.S_ISLNK(info.st_mode):
             more = str(path.readlink())
         names = os.listxattr(path, follow_symlinks=False)
         xattrs = sorted((n, os.getxattr(path, n, follow_symlinks=False)) for n in names)
-        twin = links.setdefault(found.st_ino, inside)
+        twin = links.setdefault(info.st_ino, inside)
         seen[inside] = (
-            found.st_mode, found.st_size, 0 if is_directory else found.st_mtime_ns,
-            found.st_uid, found.st_gid, found.st_nlink, xattrs, more, twin,
+            info.st_mode, info.st_size, 0 if is_directory else info.st_mtime_ns,
+            info.st_uid, info.st_gid, info.st_nlink, xattrs, more, twin,
         )  # fmt: skip
     return seen
 
@@ -74,9 +74,9 @@ class Mutator:
         chance = self.chance
         entries = sorted(self.top.rglob("*"))
         files = [p for p in entries if p.is_file() and not p.is_symlink()]
-        places = [self.top, *(p for p in entries if p.is_dir() and not p.is_symlink())]
+        directories = [self.top, *(p for p in entries if p.is_dir() and not p.is_symlink())]
         self.number += 1
-        new = chance.choice(places) / f"n{self.number}"
+        new = chance.choice(directories) / f"n{self.number}"
         match chance.randrange(10):
             case 0:
                 new.mkdir()
@@ -86,8 +86,8 @@ class Mutator:
                 os.link(chance.choice(files), new)
             case 3 if files:
                 chance.choice(files).unlink()
-            case 4 if len(places) > 1:
-                shutil.rmtree(chance.choice(places[1:]))
+            case 4 if len(directories) > 1:
+                shutil.rmtree(chance.choice(directories[1:]))
             case 5 if files:
                 chance.choice(files).rename(new)
             case 6 if files:
@@ -109,7 +109,7 @@ def pair(cluster):
 
 @contextlib.contextmanager
 def counting(tops):
-    """Count in several directories of several shards, one after the other; yield the counter."""
+    """Keep incrementing a counter file in each directory in turn; yield the finished laps."""
     stop = threading.Event()
     laps = []
 
@@ -132,9 +132,11 @@ def counting(tops):
         thread.join()
 
 
-def test_a_snapshot_shows_one_moment_of_all_shards(cluster, pair):
-    """Directories of several shards are written in turn, through two mounts: a later one never
-    shows more than an earlier one, nor more than one less."""
+def test_a_snapshot_is_consistent_across_shards(cluster, pair):
+    """Counters on several shards, written in turn through two mounts, stay in step.
+
+    In a snapshot, a later counter never exceeds an earlier one or lags by more than one.
+    """
     tops = []
     for number in range(DIRECTORIES):
         top = pair[number % 2] / f"turn{number}"
@@ -158,22 +160,22 @@ def test_a_snapshot_shows_one_moment_of_all_shards(cluster, pair):
     cfs("snapshot", "delete", *taken, *admin(cluster))
 
 
-def test_snapshots_equal_what_was_frozen_whatever_happens_after(cluster, pair):
-    """Under load, across two mounts, after the death of every process."""
+def test_snapshots_keep_their_contents_through_later_changes(cluster, pair):
+    """Snapshots stay intact under load, across two mounts, and after every process is killed."""
     one, other = pair
     top = one / "model"
     top.mkdir()
     noise = [m / f"noise-{m.name}" for m in pair]
-    for place in noise:
-        place.mkdir()
+    for directory in noise:
+        directory.mkdir()
     mutator = Mutator(top, 5)
     frozen = {}
     with counting(noise):
         for number in range(full(8, 4)):
             mutator.steps(full(120, 12))
             frozen[f"f{number}"] = picture(top)
-            place = () if number % 2 else (top,)
-            take(cluster, f"f{number}", *place)
+            directory = () if number % 2 else (top,)
+            take(cluster, f"f{number}", *directory)
             mutator.steps(10)
         for name, before in frozen.items():
             assert picture(other / "model" / ".snapshots" / name) == before
@@ -184,7 +186,7 @@ def test_snapshots_equal_what_was_frozen_whatever_happens_after(cluster, pair):
     cfs("mount", "--dir", cluster.state / f"client-{other.name}", other)
     for name, before in frozen.items():
         assert picture(top / ".snapshots" / name) == before
-    assert "f0" not in listed(one / ".snapshots")  # it is of `model` alone
+    assert "f0" not in listed(one / ".snapshots")  # f0 covers only `model`
     assert "f1" in listed(one / ".snapshots")
 
     cfs("snapshot", "delete", "f1", *admin(cluster))
@@ -203,18 +205,18 @@ def test_a_snapshot_does_not_change(cluster, pair):
     top.mkdir()
     (top / "file").write_bytes(b"content")
     take(cluster, "fixed")
-    past = top / ".snapshots" / "fixed"
+    snapshot_view = top / ".snapshots" / "fixed"
     for change in (
-        (past / "new").touch,
-        lambda: (past / "file").write_bytes(b"x"),
-        (past / "file").unlink,
-        lambda: (past / "file").chmod(0o600),
-        (past / "new").mkdir,
-        lambda: os.link(past / "file", past / "link"),
-        lambda: (past / "file").rename(past / "other"),
-        lambda: os.setxattr(past / "file", "user.x", b"x"),
-        lambda: os.truncate(past / "file", 1),
-        lambda: os.utime(past / "file", (1, 1)),
+        (snapshot_view / "new").touch,
+        lambda: (snapshot_view / "file").write_bytes(b"x"),
+        (snapshot_view / "file").unlink,
+        lambda: (snapshot_view / "file").chmod(0o600),
+        (snapshot_view / "new").mkdir,
+        lambda: os.link(snapshot_view / "file", snapshot_view / "link"),
+        lambda: (snapshot_view / "file").rename(snapshot_view / "other"),
+        lambda: os.setxattr(snapshot_view / "file", "user.x", b"x"),
+        lambda: os.truncate(snapshot_view / "file", 1),
+        lambda: os.utime(snapshot_view / "file", (1, 1)),
     ):
         with pytest.raises(OSError) as refused:
             change()
@@ -226,12 +228,16 @@ def test_a_snapshot_does_not_change(cluster, pair):
         with pytest.raises(OSError):
             (top / "file").rename(top / name)
     again = pair[1] / "fixed" / ".snapshots" / "fixed" / "file"
-    assert again.stat().st_ino == (past / "file").stat().st_ino != (top / "file").stat().st_ino
+    assert (
+        again.stat().st_ino
+        == (snapshot_view / "file").stat().st_ino
+        != (top / "file").stat().st_ino
+    )
     shutil.rmtree(top)
     assert (pair[1] / ".snapshots" / "fixed" / "fixed" / "file").read_bytes() == b"content"
 
 
-def test_data_is_shared_with_clones_and_freed_with_the_last_that_shows_it(cluster, pair):
+def test_data_is_shared_with_clones_and_freed_with_the_last_reference(cluster, pair):
     top = pair[0] / "space"
     top.mkdir()
     size = full(200, 20) << 20
@@ -239,44 +245,44 @@ def test_data_is_shared_with_clones_and_freed_with_the_last_that_shows_it(cluste
         for _ in range(size >> 20):
             file.write(os.urandom(1 << 20))
         os.fsync(file.fileno())
-    kept = hashlib.sha256((top / "big").read_bytes()).digest()
+    digest = hashlib.sha256((top / "big").read_bytes()).digest()
 
     def stored():
         return cluster.status()["bytes"]["stored"]
 
-    until(lambda: stored() > 1.45 * size, seconds=30, what="storage nodes tell what they store")
+    until(lambda: stored() > 1.45 * size, seconds=30, what="storage nodes report their usage")
     before = stored()
     cfs("clone", top, pair[0] / "twin")
     take(cluster, "space")
     (top / "big").unlink()
-    assert hashlib.sha256((pair[1] / "twin" / "big").read_bytes()).digest() == kept
+    assert hashlib.sha256((pair[1] / "twin" / "big").read_bytes()).digest() == digest
     (pair[1] / "twin" / "big").unlink()
     cfs("clone", pair[0] / ".snapshots" / "space" / "space" / "big", top / "again")
-    assert hashlib.sha256((top / "again").read_bytes()).digest() == kept
+    assert hashlib.sha256((top / "again").read_bytes()).digest() == digest
     assert stored() < before + size // 4
     (top / "again").unlink()
     time.sleep(full(30, 12))  # a pass of the collector: it must find nothing
     assert stored() > size
-    past = pair[1] / ".snapshots" / "space" / "space" / "big"
-    assert hashlib.sha256(past.read_bytes()).digest() == kept
+    snapshot_view = pair[1] / ".snapshots" / "space" / "space" / "big"
+    assert hashlib.sha256(snapshot_view.read_bytes()).digest() == digest
     cfs("snapshot", "delete", "space", *admin(cluster))
     until(lambda: stored() < size // 2, seconds=60 * LENIENT, what=lambda: f"{stored()} stored")
 
 
-def test_a_schedule_takes_snapshots_by_itself(cluster):
+def test_a_schedule_takes_snapshots_automatically(cluster):
     cfs("snapshot", "schedule", "--keep", "daily=2", *admin(cluster))
 
     def due():
-        shown = json.loads(cfs("snapshot", "list", "--json", *admin(cluster)).stdout)
-        return [s for s in shown["snapshots"] if s["schedule"].startswith("daily/")]
+        listing = json.loads(cfs("snapshot", "list", "--json", *admin(cluster)).stdout)
+        return [s for s in listing["snapshots"] if s["schedule"].startswith("daily/")]
 
-    (one,) = until(due, seconds=20 * LENIENT, what="a snapshot of today")
-    assert one["name"] in listed(cluster.mount / ".snapshots")
+    (snapshot,) = until(due, seconds=20 * LENIENT, what="a snapshot of today")
+    assert snapshot["name"] in listed(cluster.mount / ".snapshots")
     cfs("snapshot", "schedule", "--keep", "none", *admin(cluster))
 
 
-def test_mistakes_are_told_in_one_line(cluster, pair):
-    for words, said in (
+def test_usage_errors_are_reported_in_one_line(cluster, pair):
+    for args, message in (
         (("snapshot", "delete", "nothing", *admin(cluster)), "no snapshot"),
         (("snapshot", "create", "a/b", *admin(cluster)), "cannot name"),
         (("snapshot", "create", "x", "/", *admin(cluster)), "not on a mounted CFS"),
@@ -286,29 +292,29 @@ def test_mistakes_are_told_in_one_line(cluster, pair):
         (("clone", pair[0], pair[0] / "x"), "lies inside"),
     ):
         done = subprocess.run(
-            [sys.executable, "-m", "cfs.cli.main", *map(str, words)],
+            [sys.executable, "-m", "cfs.cli.main", *map(str, args)],
             capture_output=True, text=True, timeout=60, check=False,
         )  # fmt: skip
         assert done.returncode
-        assert said in done.stderr, done.stderr
+        assert message in done.stderr, done.stderr
         assert len(done.stderr.strip().splitlines()) == 1
 
 
 def test_through_a_bind_mount(cluster, tmp_path):
-    """It shows a part of the mount; what is said of a path there is meant there."""
-    top, shown = cluster.mount / "bound", tmp_path / "shown"
+    """Commands resolve paths correctly through a bind mount of a subdirectory."""
+    top, bound = cluster.mount / "bound", tmp_path / "shown"
     (top / "tree").mkdir(parents=True)
-    shown.mkdir()
+    bound.mkdir()
     (top / "tree" / "file").write_text("before")
     take(cluster, "before", top)
-    run("mount", "--bind", top, shown)
+    run("mount", "--bind", top, bound)
     try:
-        (shown / "tree" / "file").write_text("after")
-        cfs("snapshot", "restore", "before", shown / "tree")
-        cfs("clone", shown / "tree", shown / "copy")
+        (bound / "tree" / "file").write_text("after")
+        cfs("snapshot", "restore", "before", bound / "tree")
+        cfs("clone", bound / "tree", bound / "copy")
         assert (top / "copy" / "file").read_text() == "before"
-        assert "stored" not in cfs("umount", shown).stderr
-        assert not os.path.ismount(shown)
+        assert "stored" not in cfs("umount", bound).stderr
+        assert not os.path.ismount(bound)
     finally:
-        subprocess.run(["umount", "--lazy", shown], check=False, capture_output=True)
+        subprocess.run(["umount", "--lazy", bound], check=False, capture_output=True)
     assert (top / "tree" / "file").read_text() == "before"

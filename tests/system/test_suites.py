@@ -1,4 +1,4 @@
-"""Suites from outside the tree, for whoever has built them: the environment says where they are.
+"""External test suites, run if an environment variable points to a local build.
 
 CFS_FSX=/path/of/fsx            xfstests: ltp/fsx.c
 CFS_PJDFSTEST=/path/of/source   pjdfstest, with its program made
@@ -27,14 +27,14 @@ def _suite(variable):
 
 @pytest.fixture
 def other(cluster, tmp_path):
-    """A second mount, which ends with the test: nobody else may have it mounted for `alone`."""
+    """A second mount, removed after the test so that `alone` can mount exclusively."""
     with cluster.mounted(tmp_path / "other") as mount:
         yield mount
 
 
 @pytest.fixture
 def alone(cluster):
-    """The cluster, mounted by this client alone while the test runs."""
+    """The cluster, mounted exclusively for the duration of the test."""
     client = cluster.state / "client"
     cfs("umount", cluster.mount)
     cfs("mount", "--exclusive", "--dir", client, cluster.mount)
@@ -44,24 +44,24 @@ def alone(cluster):
 
 
 def fsx(program, directory, logs):
-    """Let one fsx a file work in `directory`, all at once; each compares all that it reads."""
+    """Run concurrent fsx processes in `directory`, one per file; each verifies its reads."""
     directory.mkdir()
     options = (
         "-C", "-I", "-p", 5_000, "-N", OPERATIONS // FILES, "-l", 400_000, "-o", 65_536, "-P", logs,
     )  # fmt: skip
-    words = [str(word) for word in (program, *options)]
+    args = [str(word) for word in (program, *options)]
     outputs = [logs / f"{number}.log" for number in range(FILES)]
     running = []
     try:
         for number, output in enumerate(outputs):
             with output.open("wb") as log:
-                command = [*words, "-S", str(number + 1), str(directory / str(number))]
+                command = [*args, "-S", str(number + 1), str(directory / str(number))]
                 running.append(subprocess.Popen(command, stdout=log, stderr=log))
-        codes = [one.wait(LIMIT_S) for one in running]
+        codes = [process.wait(LIMIT_S) for process in running]
     finally:
-        for one in running:
-            one.kill()
-            one.wait()
+        for process in running:
+            process.kill()
+            process.wait()
     ends = [output.read_text(errors="replace")[-2_000:] for output in outputs]
     assert codes == [0] * FILES, ends
     assert all("All" in end and "completed A-OK" in end for end in ends), ends
@@ -69,12 +69,12 @@ def fsx(program, directory, logs):
 
 @pytest.mark.parametrize("program", [_suite("CFS_FSX")])
 def test_fsx_while_another_mount_reads(cluster, other, tmp_path, program):
-    directory, there = cluster.mount / "fsx", other / "fsx"
+    directory, remote = cluster.mount / "fsx", other / "fsx"
     ended, reads = threading.Event(), []
 
     def read():
         while not ended.wait(1):
-            reads.append(sum(len(path.read_bytes()) for path in there.glob("*")))
+            reads.append(sum(len(path.read_bytes()) for path in remote.glob("*")))
 
     reader = threading.Thread(target=read)
     reader.start()
@@ -85,7 +85,7 @@ def test_fsx_while_another_mount_reads(cluster, other, tmp_path, program):
         reader.join()
     assert any(reads)
     for path in directory.iterdir():
-        assert (there / path.name).read_bytes() == path.read_bytes()
+        assert (remote / path.name).read_bytes() == path.read_bytes()
 
 
 @pytest.mark.parametrize("program", [_suite("CFS_FSX")])

@@ -1,4 +1,4 @@
-"""The trash on a mount: what was removed comes back where it was, or goes for good."""
+"""The trash on a mount: deleted files are restored in place or purged permanently."""
 
 import json
 import os
@@ -18,14 +18,14 @@ def trash(cluster):
 
 
 def store(path):
-    """Make a file that the cluster has."""
+    """Create a file and sync it to the cluster."""
     with path.open("w") as file:
         file.write("x")
         file.flush()
         os.fsync(file.fileno())
 
 
-def lying(top):
+def trashed_paths(top):
     return [e["path"] for e in json.loads(cfs("trash", "list", "--json", top).stdout)]
 
 
@@ -39,29 +39,29 @@ def test_a_removed_tree_comes_back_as_it_was(cluster, trash):
     (top / "deep").chmod(0o750)
     before = picture(top)
     shutil.rmtree(top)
-    assert {"/work", "/work/deep", "/work/deep/er/small"} <= set(lying(cluster.mount))
+    assert {"/work", "/work/deep", "/work/deep/er/small"} <= set(trashed_paths(cluster.mount))
     cfs("undelete", top)
     after = picture(top)
     assert after == before
-    assert lying(top) == []
+    assert trashed_paths(top) == []
 
 
-def test_what_is_thrown_away_is_gone_and_its_space_too(cluster, trash):
+def test_purged_and_expired_files_leave_the_trash(cluster, trash):
     top = cluster.mount / "gone"
     top.mkdir()
     for number in range(5):
         store(top / f"f{number}")
         (top / f"f{number}").unlink()
-    assert len(lying(top)) == 5
+    assert len(trashed_paths(top)) == 5
     assert trash not in list(trash.parent.iterdir())
     next(p for p in trash.iterdir() if p.name.endswith(".f0")).unlink()
-    assert len(lying(top)) == 4
+    assert len(trashed_paths(top)) == 4
     cfs("trash", "empty", top)
-    assert lying(top) == []
+    assert trashed_paths(top) == []
     store(top / "late")
     (top / "late").unlink()
     cfs("trash", "keep", "1s", *admin(cluster))
-    until(lambda: not lying(top), seconds=20 * LENIENT, what="age empties the trash")
+    until(lambda: not trashed_paths(top), seconds=20 * LENIENT, what="age empties the trash")
     done = cfs("undelete", top / "late", check=False)
     assert done.returncode
     assert "not in the trash" in done.stderr

@@ -1,4 +1,4 @@
-"""Two mounts of one cluster: what one has finished, the other sees at once."""
+"""Cache coherence: each of two mounts immediately sees the other's completed changes."""
 
 import os
 import random
@@ -23,8 +23,8 @@ def pair(cluster):
     return cluster.mount, cluster.second_mount(cluster.mount.with_name("mnt2"))
 
 
-def test_what_one_closes_the_other_reads_at_once(pair):
-    """Every step of a round is done on the one mount and looked at on the other; they swap."""
+def test_changes_on_one_mount_are_immediately_visible_on_the_other(pair):
+    """Each step is done on one mount and checked on the other, with alternating roles."""
     chance = random.Random(4)
     for mount in pair:
         (mount / f"round-{mount.name}").mkdir()
@@ -76,7 +76,7 @@ def _round(one, other, name, content):
     assert not (one / name).exists()
 
 
-def test_what_one_wrote_through_an_open_file_the_other_reads(pair):
+def test_writes_to_an_open_file_are_visible_on_the_other_mount(pair):
     """Without a close: write and read through descriptors that stay open on both."""
     one, other = (mount / "open" for mount in pair)
     one.touch()
@@ -91,16 +91,16 @@ def test_what_one_wrote_through_an_open_file_the_other_reads(pair):
 
 
 def _resident(path):
-    """Give how many bytes of a file its mount has in the page cache."""
-    told = subprocess.run(
+    """Return how many bytes of a file are in its mount's page cache."""
+    result = subprocess.run(
         ["fincore", "--bytes", "--noheadings", "--output", "RES", path],
         capture_output=True, text=True, check=True, timeout=60,
     )  # fmt: skip
-    return int(told.stdout)
+    return int(result.stdout)
 
 
-def test_what_the_kernel_is_given_around_random_reads_is_never_old(pair):
-    """One looks blocks up here and there, while the other, and then itself, writes some anew."""
+def test_pages_prefetched_around_random_reads_are_never_stale(pair):
+    """One mount reads random blocks while each mount in turn overwrites some."""
     blocks, size = full(16384, 4096), 4096
     one, other = (mount / "looked-up" for mount in pair)
     written = [0] * blocks
@@ -108,19 +108,19 @@ def test_what_the_kernel_is_given_around_random_reads_is_never_old(pair):
     chance, stop = random.Random(7), threading.Event()
     wrong, most = [], 0
 
-    def look(seed):
+    def read_blocks(seed):
         mine = random.Random(seed)
         with one.open("rb", buffering=0) as file:
             while not stop.is_set():
                 number = mine.randrange(blocks)
                 least = written[number]
-                found = os.pread(file.fileno(), size, number * size)
-                if found != _stamped(number, int(found[8:16])) or int(found[8:16]) < least:
-                    wrong.append((number, least, found[:16]))
+                block = os.pread(file.fileno(), size, number * size)
+                if block != _stamped(number, int(block[8:16])) or int(block[8:16]) < least:
+                    wrong.append((number, least, block[:16]))
 
-    lookers = [threading.Thread(target=look, args=(seed,)) for seed in range(2)]
-    for looker in lookers:
-        looker.start()
+    readers = [threading.Thread(target=read_blocks, args=(seed,)) for seed in range(2)]
+    for reader in readers:
+        reader.start()
     try:
         for writer in (other, one) * 2:
             until = time.monotonic() + 20
@@ -136,10 +136,10 @@ def test_what_the_kernel_is_given_around_random_reads_is_never_old(pair):
                     time.sleep(chance.choice((0, 0.001, 0.02)))
     finally:
         stop.set()
-        for looker in lookers:
-            looker.join()
+        for reader in readers:
+            reader.join()
     assert wrong == []
-    assert most >= blocks * size * 3 // 4, "the kernel was given nothing around what was read"
+    assert most >= blocks * size * 3 // 4, "nothing was prefetched into the page cache"
     os.truncate(one, 10_000)
     assert one.read_bytes() == other.read_bytes()
     assert one.stat().st_size == 10_000
@@ -149,8 +149,8 @@ def _stamped(number, version):
     return b"%08d%08d" % (number, version) * 256
 
 
-def test_files_given_back_unasked_are_read_anew_once_the_other_changed_them(pair):
-    """Beyond 4,096 closed files a client gives leases back by itself, and hears of no change."""
+def test_cached_pages_are_not_reused_after_a_lease_was_released_voluntarily(pair):
+    """Beyond 4,096 closed files a client releases leases, and so gets no recalls for them."""
     one, other = (mount / "many" for mount in pair)
     one.mkdir()
     for number in range(5000):
@@ -165,7 +165,7 @@ def test_files_given_back_unasked_are_read_anew_once_the_other_changed_them(pair
             assert (one / f"{number}").read_bytes()[:8] == b"other%03d" % number
 
 
-def test_a_file_of_many_names_is_listed_while_the_other_mount_writes_it(pair):
+def test_a_hard_linked_file_is_listed_while_the_other_mount_writes_it(pair):
     one, other = (mount / "names" for mount in pair)
     one.mkdir()
     with (one / "a").open("wb", buffering=0) as file:
@@ -187,11 +187,11 @@ def test_an_unlinked_file_stays_readable_through_the_other_mount(pair):
         assert file.read() == b"kept" * 50_000
 
 
-def _both(pair, *words):
-    """Run the racer on both mounts at once; every one must end well."""
+def _both(pair, *args):
+    """Run the racer on both mounts concurrently, check success, and return the outputs."""
     racers = [
         subprocess.Popen(
-            [sys.executable, "-m", "tests.system.racer", words[0], str(mount), str(n), *words[1:]],
+            [sys.executable, "-m", "tests.system.racer", args[0], str(mount), str(n), *args[1:]],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -199,13 +199,13 @@ def _both(pair, *words):
         for n, mount in enumerate(pair)
     ]
     try:
-        said = [r.communicate(timeout=full(600, 90))[0] for r in racers]
+        output = [r.communicate(timeout=full(600, 90))[0] for r in racers]
     finally:
         for r in racers:
             r.kill()
             r.wait()
-    assert [r.returncode for r in racers] == [0, 0], said
-    return said
+    assert [r.returncode for r in racers] == [0, 0], output
+    return output
 
 
 def test_appends_from_both_lose_nothing(pair):
@@ -221,7 +221,7 @@ def test_appends_from_both_lose_nothing(pair):
 
 def test_an_exclusive_create_has_one_winner(pair):
     count = full(1000, 100)
-    won = [set(said.split()) for said in _both(pair, "create", str(count))]
+    won = [set(output.split()) for output in _both(pair, "create", str(count))]
     assert not won[0] & won[1]
     assert len(won[0] | won[1]) == count
     for n in (0, 1):
@@ -229,7 +229,7 @@ def test_an_exclusive_create_has_one_winner(pair):
             assert (pair[1 - n] / "exclusive" / name).read_text() == str(n)
 
 
-def test_chaos_in_one_directory_leaves_both_with_the_same(pair):
+def test_both_mounts_agree_after_racing_in_one_directory(pair):
     _both(pair, "chaos", str(full(60, 8)))
     trees = [racer.tree(mount / "chaos") for mount in pair]
     assert trees[0] == trees[1]
@@ -239,22 +239,22 @@ def test_chaos_in_one_directory_leaves_both_with_the_same(pair):
 @pytest.mark.parametrize("seed", range(full(8, 2)))
 def test_any_operation_on_a_file_through_either_mount(pair, seed, tmp_path):
     paths = [mount / f"fsx{seed}" for mount in pair]
-    words = (sys.executable, "-m", "tests.system.fsx", *paths, tmp_path / "local", seed)
-    assert "equal" in run(*words, full(3000, 150), timeout=900).stdout
+    args = (sys.executable, "-m", "tests.system.fsx", *paths, tmp_path / "local", seed)
+    assert "equal" in run(*args, full(3000, 150), timeout=900).stdout
 
 
 def _far_apart(mount, tag, count):
     """Make `count` pairs of directories whose inodes lie in different shards."""
     by_shard, pairs = {}, []
-    for number in range(200):  # those of the root are spread
-        made = mount / f"{tag}{number}"
-        made.mkdir()
-        shard = shard_of(made.stat().st_ino)
+    for number in range(200):  # top-level directories are spread over the shards
+        directory = mount / f"{tag}{number}"
+        directory.mkdir()
+        shard = shard_of(directory.stat().st_ino)
         other = next((s for s in by_shard if s != shard and by_shard[s]), None)
         if other is None:
-            by_shard.setdefault(shard, []).append(made)
+            by_shard.setdefault(shard, []).append(directory)
         else:
-            pairs.append((by_shard[other].pop(), made))
+            pairs.append((by_shard[other].pop(), directory))
             if len(pairs) == count:
                 return pairs
     raise AssertionError("all directories lie in one shard")
@@ -264,8 +264,8 @@ def _names(directory):
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_moving_a_file_to_another_shard_waits_for_no_lifetime(pair):
-    """Names live in the kernel for a second, and so long it took."""
+def test_a_cross_shard_rename_does_not_wait_for_the_dentry_timeout(pair):
+    """The kernel caches dentries for a second, and a rename must not wait that long."""
     took = []
     for here, there in _far_apart(pair[0], "quick", 8):
         for name in ("file", "beside"):
@@ -279,8 +279,8 @@ def test_moving_a_file_to_another_shard_waits_for_no_lifetime(pair):
     assert min(took) < 0.9, took
 
 
-def test_a_name_that_moves_to_another_shard_is_not_seen_where_it_was(cluster, pair):
-    """The mount that moves it is stopped before it has the answer; elsewhere it has moved."""
+def test_the_old_name_is_not_visible_after_a_cross_shard_rename(cluster, pair):
+    """The renaming mount is suspended after the rename commits but before the response."""
     one, other = pair
     moves = [(here / "file", there / "file") for here, there in _far_apart(one, "moved", 24)]
     for source, target in moves:
@@ -288,24 +288,24 @@ def test_a_name_that_moves_to_another_shard_is_not_seen_where_it_was(cluster, pa
         (target.parent / "beside").touch()
         for path in (source, target):
             _names(other / path.parent.name)
-    time.sleep(2.5)  # names in directories that were taken back live again
-    looked = []
+    time.sleep(2.5)  # let dentry caching resume in the recalled directories
+    observed = []
     for number, (source, target) in enumerate(moves):
         assert source.exists()
         mover = threading.Thread(target=os.rename, args=(source, target))
-        looker = threading.Thread(target=lambda path=source: looked.append(path.exists()))
+        reader = threading.Thread(target=lambda path=source: observed.append(path.exists()))
         mover.start()
         time.sleep(0.004 * number)
         cluster.kill("client", signal.SIGSTOP)
         try:
             until = time.monotonic() + 0.15
-            while mover.is_alive() and time.monotonic() < until and not looker.ident:
+            while mover.is_alive() and time.monotonic() < until and not reader.ident:
                 if (other / target.relative_to(one)).exists():
-                    looker.start()
+                    reader.start()
             time.sleep(0.01)
         finally:
             cluster.kill("client", signal.SIGCONT)
         mover.join()
-        if looker.ident:
-            looker.join()
-    assert not any(looked), looked
+        if reader.ident:
+            reader.join()
+    assert not any(observed), observed

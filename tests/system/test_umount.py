@@ -35,33 +35,33 @@ def client(cluster, tmp_path, request):
 
 
 @contextlib.contextmanager
-def leaving(client, stop, *words):
-    """Write while the cluster is silent, then unmount by a command; give its outcome to be."""
+def unmounting(client, stop, *args):
+    """Write with the cluster suspended, start an unmount command, and yield its future."""
     point, _ = client
-    place = point / f"of {point.parent.name}"
-    place.mkdir()
-    with (place / "file").open("w") as file:
-        cfs("sync", place)
-        os.statvfs(place)  # who writes soon after knows how much room there is
+    workdir = point / f"of {point.parent.name}"
+    workdir.mkdir()
+    with (workdir / "file").open("w") as file:
+        cfs("sync", workdir)
+        os.statvfs(workdir)  # caches the free space for the following write
         stop()
         file.write("written late")
     with ThreadPoolExecutor() as pool:
-        said = pool.submit(cfs, *words, check=False)
+        future = pool.submit(cfs, *args, check=False)
         until(lambda: device_of(str(point)) is None, seconds=30, what=f"{point} is still mounted")
-        yield said
+        yield future
 
 
 @pytest.mark.parametrize("command", ["umount", "down"])
-def test_what_was_not_stored_is_told(client, stopped, command):
+def test_lost_unstored_data_is_reported(client, stopped, command):
     point, directory = client
-    stop, go = stopped
+    stop, resume = stopped
     pid = processes.running(directory)
-    words = {"umount": (point,), "down": ("--state", directory.parent, "--json")}
-    with leaving(client, stop, command, *words[command]) as said:
-        os.kill(pid, signal.SIGTERM)  # puts an end to nothing that is not stored
+    args = {"umount": (point,), "down": ("--state", directory.parent, "--json")}
+    with unmounting(client, stop, command, *args[command]) as future:
+        os.kill(pid, signal.SIGTERM)  # SIGTERM must not discard unstored data
         os.kill(pid, signal.SIGKILL)
-        done = said.result(30)
-        go()
+        done = future.result(30)
+        resume()
     assert done.returncode == 1, done
     assert "not everything written" in done.stderr
     assert "its process was killed" in done.stderr
@@ -69,34 +69,34 @@ def test_what_was_not_stored_is_told(client, stopped, command):
         offers.check_answers("cfs down", done.stdout)
 
 
-def test_what_is_given_up_is_named(client, stopped):
+def test_forced_unmount_names_lost_files(client, stopped):
     point, directory = client
-    stop, go = stopped
-    with leaving(client, stop, "umount", "--force", point) as said:
-        done = said.result(60)
-        go()
+    stop, resume = stopped
+    with unmounting(client, stop, "umount", "--force", point) as future:
+        done = future.result(60)
+        resume()
     assert done.returncode == 1, done
     assert f"Lost, as asked: 12 B of 1 file ({point}/of {point.parent.name}/file)" in done.stderr
     assert processes.running(directory) is None
 
 
 def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopped):
-    stop, go = stopped
-    with leaving(client, stop, "umount", client[0]) as said:
-        assert not said.done()
+    stop, resume = stopped
+    with unmounting(client, stop, "umount", client[0]) as future:
+        assert not future.done()
         os.kill(processes.running(client[1]), signal.SIGTERM)  # as at a shutdown
-        go()
-        done = said.result(60)
+        resume()
+        done = future.result(60)
     assert done.returncode == 0, done
     assert (cluster.mount / f"of {client[0].parent.name}" / "file").read_text() == "written late"
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_nothing_lands_below_a_mount_whose_process_ended(client, number):
-    """Programs get an error, now and later, until it is mounted again or unmounted."""
+def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
+    """Programs get errors on a dead mount until it is mounted again or unmounted."""
     point, directory = client
-    words = [sys.executable, "-c", WRITER, point]
-    with subprocess.Popen(words, stdout=subprocess.PIPE) as writer:
+    args = [sys.executable, "-c", WRITER, point]
+    with subprocess.Popen(args, stdout=subprocess.PIPE) as writer:
         assert writer.stdout.readline() == b"up\n"
         until((point / "3").exists, seconds=30, what="nothing is written")
         run("sync", point / "3")  # a killed client may lose what was not synced
@@ -129,15 +129,15 @@ def test_a_mount_point_may_be_named_from_beside_it(client, monkeypatch):
 
 
 def test_access_times_outlive_the_mount(client):
-    """Relatime: the first read after a change counts; with `--noatime` none does."""
+    """With relatime the first read after a change updates atime; with `--noatime` none does."""
     point, directory = client
     file, link = point / "read", point / "link"
     file.write_text("text")
     link.symlink_to("read")
-    made = file.stat().st_atime_ns
+    created = file.stat().st_atime_ns
     file.read_text()
     read = [file.stat().st_atime_ns, link.lstat().st_atime_ns, file.stat().st_ctime_ns]
-    assert made < read[0]
+    assert created < read[0]
     flags = {"--noatime": os.ST_NOATIME, "--read-only": os.ST_RDONLY, "--binding=pyfuse3": 0}
     for option, flag in flags.items():
         cfs("umount", point)

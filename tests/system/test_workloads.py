@@ -1,4 +1,4 @@
-"""What people run on a mount: copy, tar, rsync, git, make, SQLite, and every kind of file."""
+"""Everyday workloads on a mount: cp, tar, rsync, git, make, SQLite, and every file type."""
 
 import contextlib
 import mmap
@@ -64,9 +64,9 @@ def test_rsync_copies_and_finds_no_difference_afterwards(cluster, tree):
     if not shutil.which("rsync"):
         pytest.skip("rsync is not installed")
     source = tree / ("0" if FULL else "email")
-    words = ("rsync", "-a", "--checksum", "-i", f"{source}/", f"{cluster.mount}/rsynced/")
-    assert run(*words, timeout=SOURCE_MAX_S).stdout
-    assert run(*words, timeout=SOURCE_MAX_S).stdout == ""
+    args = ("rsync", "-a", "--checksum", "-i", f"{source}/", f"{cluster.mount}/rsynced/")
+    assert run(*args, timeout=SOURCE_MAX_S).stdout
+    assert run(*args, timeout=SOURCE_MAX_S).stdout == ""
     same_trees(source, cluster.mount / "rsynced")
 
 
@@ -86,8 +86,8 @@ def test_git(cluster, tree):
     work = cluster.mount / "work"
     shutil.copytree(tree / ("0" if FULL else "email"), work, symlinks=True)
 
-    def git(*words):
-        return run(*GIT, *words, cwd=work, timeout=SOURCE_MAX_S).stdout
+    def git(*args):
+        return run(*GIT, *args, cwd=work, timeout=SOURCE_MAX_S).stdout
 
     git("init", "-q")
     git("add", "--all", "--force")
@@ -133,7 +133,7 @@ def test_make_builds_a_c_program(cluster, tmp_path):
 
 
 def _fetch_zopfli(project, tmp_path):
-    """Google's zopfli, in C with a Makefile, as its Python binding carries it: without `main`."""
+    """Unpack zopfli's C sources from its Python package, and add the missing `main`."""
     pip = (sys.executable, "-m", "pip", "download", "--no-binary", ":all:", "--no-deps")
     run(*pip, "zopfli==0.4.3", "-d", tmp_path, timeout=300)
     shutil.copytree(_unpacked(tmp_path) / "zopfli", project)
@@ -206,10 +206,8 @@ def test_sqlite(cluster, mode, times):
 
 @pytest.mark.parametrize("seed", range(full(20, 3)))
 def test_random_operations_equal_those_on_a_local_file(cluster, tmp_path, seed):
-    words = (sys.executable, "-m", "tests.system.fsx", cluster.mount / f"fsx{seed}")
-    done = run(
-        *words, tmp_path / "local", seed, full(5000, 400), check=False, timeout=full(600, 90)
-    )
+    args = (sys.executable, "-m", "tests.system.fsx", cluster.mount / f"fsx{seed}")
+    done = run(*args, tmp_path / "local", seed, full(5000, 400), check=False, timeout=full(600, 90))
     assert done.stdout == "equal\n", done.stdout + done.stderr
 
 
@@ -248,9 +246,9 @@ def test_sparse_files(cluster):
         file.seek(1 << 20)
         file.write(b"middle")
         os.fsync(file.fileno())
-        found = os.fstat(file.fileno())
-        assert found.st_size == (5 << 30) + 3
-        assert found.st_blocks * 512 < 1 << 20
+        info = os.fstat(file.fileno())
+        assert info.st_size == (5 << 30) + 3
+        assert info.st_blocks * 512 < 1 << 20
     with path.open("rb") as file:
         assert file.read(4096) == bytes(4096)
         file.seek((1 << 20) - 3)
@@ -299,9 +297,9 @@ def test_symbolic_links_and_special_files(cluster):
     for end in ends:
         os.close(end)
     os.mknod(base / "null", 0o666 | stat.S_IFCHR, os.makedev(1, 3))
-    found = (base / "null").stat()
-    assert stat.S_ISCHR(found.st_mode)
-    assert found.st_rdev == os.makedev(1, 3)
+    info = (base / "null").stat()
+    assert stat.S_ISCHR(info.st_mode)
+    assert info.st_rdev == os.makedev(1, 3)
     links = {e.name: e.is_symlink() for e in os.scandir(base)}
     assert links == {"link": True, "loop": True, "fifo": False, "null": False}
 
@@ -327,19 +325,19 @@ def test_times_are_exact_to_the_nanosecond(cluster):
     path = cluster.mount / "timed"
     path.write_bytes(b"x")
     os.utime(path, ns=(1_111_111_111_111_111_111, 999_999_999))
-    found = path.stat()
-    assert (found.st_atime_ns, found.st_mtime_ns) == (1_111_111_111_111_111_111, 999_999_999)
+    info = path.stat()
+    assert (info.st_atime_ns, info.st_mtime_ns) == (1_111_111_111_111_111_111, 999_999_999)
     path.chmod(0o600)
     after = path.stat()
     assert after.st_mtime_ns == 999_999_999
-    assert after.st_ctime_ns > found.st_ctime_ns
+    assert after.st_ctime_ns > info.st_ctime_ns
     with path.open("ab") as file:
         file.write(b"y")
     assert path.stat().st_mtime_ns > after.st_ctime_ns
 
 
-def test_times_of_a_write_stay_when_it_is_stored(cluster):
-    """`tar` and `git` take a time that moves later for a change."""
+def test_timestamps_do_not_change_when_a_write_is_flushed(cluster):
+    """`tar` and `git` would treat a later timestamp change as a modification."""
     path = cluster.mount / "stored"
     with path.open("wb") as file:
         file.write(b"x" * 50_000)

@@ -1,10 +1,10 @@
-"""`cfs` commands as copies of one process that has read all their modules.
+"""A fork server that runs `cfs` commands with all their modules already imported.
 
-Reading them is most of a short command's work, and a run of these tests gives a thousand. What a
-copy runs is the command's own `main`, with its words, its output and its exit code; the nodes and
-mounts that it starts are processes like anybody's.
+Imports dominate the time of a short command, and these tests run about a thousand. Each child runs
+the command's real `main`, with its own arguments, output and exit code. The nodes and mounts that
+it starts are ordinary processes.
 
-Run as a program (`python -m tests.system.warm SOCKET`) it serves until its standard input ends.
+Run as a program (`python -m tests.system.warm SOCKET`), it serves until its standard input ends.
 """
 
 from __future__ import annotations
@@ -27,29 +27,28 @@ START_S = 60
 
 
 class Warm:
-    """The process that is copied, started with the first command.
+    """Starts the fork server and runs commands through it.
 
-    `options` are the interpreter's and `environment` is the process', where modules come from
-    elsewhere.
+    The interpreter `options` and the `environment` can select another version's modules.
     """
 
     def __init__(self, *options, environment=None):
         self._directory = tempfile.TemporaryDirectory(prefix="warm")
         self._path = Path(self._directory.name) / "socket"
-        words = (sys.executable, *options, "-m", "tests.system.warm", str(self._path))
+        args = (sys.executable, *options, "-m", "tests.system.warm", str(self._path))
         self._process = subprocess.Popen(
-            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+            args, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
         )
-        said = self._process.stdout
-        assert select.select([said], [], [], START_S)[0], "it does not start"
-        assert said.read(1), "it ended at once"
+        output = self._process.stdout
+        assert select.select([output], [], [], START_S)[0], "the fork server did not start"
+        assert output.read(1), "the fork server exited immediately"
 
-    def run(self, words, *, timeout):
-        """Run one command; give its completed process with text output.
+    def run(self, args, *, timeout):
+        """Run one command and return its completed process with text output.
 
         Raises subprocess.TimeoutExpired once it was killed.
         """
-        command = ["cfs", *words]
+        command = ["cfs", *args]
         with (
             tempfile.TemporaryFile("w+") as out,
             tempfile.TemporaryFile("w+") as err,
@@ -65,15 +64,15 @@ class Warm:
             except TimeoutError:
                 os.kill(pid, signal.SIGKILL)
                 raise subprocess.TimeoutExpired(command, timeout) from None
-            said = []
+            output = []
             for file in (out, err):
                 file.seek(0)
-                said.append(file.read())
-        return subprocess.CompletedProcess(command, status[0] if status else -1, *said)
+                output.append(file.read())
+        return subprocess.CompletedProcess(command, status[0] if status else -1, *output)
 
 
 def serve(path):
-    """Run what is asked for, each in a copy of this process."""
+    """Accept commands on a Unix socket and run each in a forked child."""
     main.tree()
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
@@ -83,19 +82,19 @@ def serve(path):
             connection, _ = listener.accept()
             if os.fork() == 0:
                 listener.close()
-                _carry_out(connection)
+                _run_command(connection)
             connection.close()
             with contextlib.suppress(ChildProcessError):
                 while os.waitpid(-1, os.WNOHANG)[0]:
                     pass
 
 
-def _carry_out(connection):
-    """Be the command; never returns."""
+def _run_command(connection):
+    """Run the requested command in this child; never returns."""
     status = 1
     try:
-        asked, files, *_ = socket.recv_fds(connection, 1 << 20, 2)
-        request = json.loads(asked)
+        message, files, *_ = socket.recv_fds(connection, 1 << 20, 2)
+        request = json.loads(message)
         nothing = os.open(os.devnull, os.O_RDONLY)
         for number, file in enumerate((nothing, *files)):
             os.dup2(file, number)

@@ -1,4 +1,4 @@
-"""A cluster of the oldest software, with one of everything in it."""
+"""Fixtures: a cluster of the oldest supported release that holds every kind of record."""
 
 import shutil
 
@@ -13,13 +13,13 @@ from tests.upgrade.software import OLDEST, Missing, Software, earlier
 
 @pytest.fixture(scope="session")
 def new():
-    """Today's software."""
+    """The software in the working tree."""
     return Software()
 
 
 @pytest.fixture(scope="session")
 def old(tmp_path_factory):
-    """The software that wrote the first clusters."""
+    """The oldest supported release."""
     if REASON:
         pytest.skip(REASON)
     try:
@@ -52,15 +52,17 @@ def fleet(old, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def was(fleet):
-    """What the old software showed of everything."""
+    """The cluster's contents as the old software reported them."""
     return pictures(fleet.cluster, fleet.cluster.mount)
 
 
 @pytest.fixture(scope="module")
 def backups(fleet, was, old, tmp_path_factory):
-    """Two backups by the old software of what `was` shows, the second with the master key."""
-    place = tmp_path_factory.mktemp("backups")
+    """Two backups taken by the old software, without and with the master key."""
+    directory = tmp_path_factory.mktemp("backups")
     admin = ("--dir", fleet.cluster.state / "admin")
-    old.cfs("admin", "backup", place / "without", *admin)
-    old.cfs("admin", "backup", place / "with", "--with-key", fleet.cluster.state / "meta1", *admin)
-    return place
+    old.cfs("admin", "backup", directory / "without", *admin)
+    old.cfs(
+        "admin", "backup", directory / "with", "--with-key", fleet.cluster.state / "meta1", *admin
+    )
+    return directory

@@ -1,4 +1,4 @@
-"""One of everything that a cluster stores, and a picture of it to compare with later ones."""
+"""Fills a cluster with every kind of stored object, and describes it for later comparison."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.system.cluster import full, run
 from tests.system.test_snapshots import picture
 
 CHECKSUM_BYTES = 4
-"""Before each value in LMDB."""
+"""Length of the checksum before each value in LMDB."""
 TREES = ("tree", "beside", "names", "limited", "twin")
-"""What `fill` makes."""
+"""The top-level directories that `fill` creates."""
 GROWING = ("jobs", "settings", "snapshots")
-"""Of these there may be more later."""
+"""The listings that may gain entries after an upgrade."""
 USER, GROUP = 4321, 8765
-"""Have files in the tree only, so nothing else changes what they use."""
+"""Ids that own only files created by `fill`, so their quota usage stays constant."""
 ODD_NAMES = (
     b"-rf",
     b" ",
@@ -35,15 +35,17 @@ ODD_NAMES = (
     b"n" * 255,
 )
 NAMELESS = b"in no directory" * 9000
-OF_SHARDS = "HKNWabdehikmnoqrswxy"
-"""First bytes of keys that shards then have while a program holds locks and open files, see
-`cfs.core.meta.keys`. The others last for an operation, or until space is free again."""
-OF_ROOT = "EHSceghjknpqstxy"
-"""The same of the root group; see `cfs.core.root.records`."""
+SHARD_PREFIXES = "HKNWabdehikmnoqrswxy"
+"""Key prefixes expected in shards while a program holds locks and open files.
+
+See `cfs.core.meta.keys`. The others exist only during an operation or until space is reclaimed.
+"""
+ROOT_PREFIXES = "EHSceghjknpqstxy"
+"""Key prefixes expected in the root group; see `cfs.core.root.records`."""
 
 
 def nameless(path):
-    """Make a file that only whoever holds it open still has. There must be no trash yet."""
+    """Return an open, unlinked file. The trash must not be enabled yet."""
     file = path.open("w+b", buffering=0)
     file.write(NAMELESS)
     path.unlink()
@@ -51,7 +53,7 @@ def nameless(path):
 
 
 def fill(cluster, one, other):
-    """Have one of everything, made by two mounts and the cluster's own commands."""
+    """Create every kind of stored object, using two mounts and the cluster's commands."""
     admin = ("--dir", cluster.state / "admin")
     cluster.cfs("trash", "keep", "7d", *admin)
     cluster.cfs("admin", "set", "warn_share", "0.83", *admin)
@@ -75,7 +77,7 @@ def fill(cluster, one, other):
 
 
 def _make_files(top):
-    """Files of every form that bytes are kept in."""
+    """Create files in every storage form: inline, in segments, deduplicated and sparse."""
     chance = random.Random(1)
     top.mkdir()
     (top / "empty").touch()
@@ -98,7 +100,7 @@ def _make_files(top):
 
 
 def _make_inodes(top, beside):
-    """Whatever else can be an inode or belong to one; `beside` is in another shard."""
+    """Create links, special files, xattrs and ACLs; `beside` is in another shard."""
     beside.mkdir()
     deep = top / "deep" / "er"
     deep.mkdir(parents=True)
@@ -122,7 +124,7 @@ def _make_inodes(top, beside):
 
 
 def _make_names(top):
-    """Names that people do not type, and enough of them for several pages of a listing."""
+    """Create unusual file names, and enough entries for a multi-page listing."""
     top.mkdir()
     for name in ODD_NAMES:
         (top / os.fsdecode(name)).write_bytes(name)
@@ -131,7 +133,7 @@ def _make_names(top):
 
 
 def _change(top):
-    """Change what a snapshot shows, and throw something away."""
+    """Modify files that a snapshot contains, and move a directory to the trash."""
     with (top / "patched").open("r+b") as file:
         file.seek(500_000)
         file.write(b"later" * 4000)
@@ -145,87 +147,87 @@ def _change(top):
 
 
 def pictures(cluster, mount):
-    """What mounts and commands show of all that `fill` made, by name."""
-    shown = {name: _picture(mount / name) for name in TREES}
-    past = mount / ".snapshots" / "all"
-    shown |= {f"all/{name}": _picture(past / name) for name in TREES if name != "twin"}
-    shown["tree in its snapshot"] = _picture(mount / "tree" / ".snapshots" / "tree")
-    shown["trash"] = _told(cluster, "trash", "list", "--json", mount / "tree")
+    """Describe everything that `fill` created, as the mount and the commands report it."""
+    state = {name: _picture(mount / name) for name in TREES}
+    snapshot = mount / ".snapshots" / "all"
+    state |= {f"all/{name}": _picture(snapshot / name) for name in TREES if name != "twin"}
+    state["tree in its snapshot"] = _picture(mount / "tree" / ".snapshots" / "tree")
+    state["trash"] = _json_output(cluster, "trash", "list", "--json", mount / "tree")
     admin = ("--dir", cluster.state / "admin")
-    shown["quotas"] = _told(cluster, "quota", "list", "--json", *admin)
-    listed = _told(cluster, "snapshot", "list", "--json", *admin)
-    shown["snapshots"] = {s["name"]: s for s in listed["snapshots"]}
-    shown["schedules"] = listed["schedules"]
+    state["quotas"] = _json_output(cluster, "quota", "list", "--json", *admin)
+    listed = _json_output(cluster, "snapshot", "list", "--json", *admin)
+    state["snapshots"] = {s["name"]: s for s in listed["snapshots"]}
+    state["schedules"] = listed["schedules"]
     lines = cluster.cfs("admin", "settings", *admin).stdout.splitlines()
-    shown["settings"] = dict(re.split(r"\s{2,}", line)[:2] for line in lines)
-    jobs = _told(cluster, "admin", "jobs", "--all", "--json", *admin)
-    shown["jobs"] = {job["id"]: job for job in jobs}
-    return shown
+    state["settings"] = dict(re.split(r"\s{2,}", line)[:2] for line in lines)
+    jobs = _json_output(cluster, "admin", "jobs", "--all", "--json", *admin)
+    state["jobs"] = {job["id"]: job for job in jobs}
+    return state
 
 
 def differences(before, after):
-    """Name what is not as it was. What commands show in addition does not count."""
-    found = {}
+    """Return the differences between two descriptions, ignoring new output fields."""
+    changed = {}
     for name, old in before.items():
         new = after[name]
-        if not _shows(new, old):
-            found[name] = old, new
+        if not _contains(new, old):
+            changed[name] = old, new
         elif name not in GROWING and isinstance(old, dict) and (more := new.keys() - old.keys()):
-            found[name] = f"more than there was: {sorted(more)}"
-    return found
+            changed[name] = f"unexpected entries: {sorted(more)}"
+    return changed
 
 
-def _shows(new, old):
-    """Tell whether a value still says all that it said: newer software may say more."""
+def _contains(new, old):
+    """Return whether `new` contains all of `old`; newer software may add fields."""
     if isinstance(old, dict):
-        return all(key in new and _shows(new[key], value) for key, value in old.items())
+        return all(key in new and _contains(new[key], value) for key, value in old.items())
     if isinstance(old, list):
-        return len(new) == len(old) and all(map(_shows, new, old))
+        return len(new) == len(old) and all(map(_contains, new, old))
     return new == old
 
 
-def _told(cluster, *words):
-    return json.loads(cluster.cfs(*words).stdout)
+def _json_output(cluster, *args):
+    return json.loads(cluster.cfs(*args).stdout)
 
 
 def _picture(top):
-    """A tree, spelt out, with devices and holes."""
+    """Describe a tree, including device numbers and holes."""
     seen = picture(top)
-    for name, found in seen.items():
+    for name, entry in seen.items():
         path = top / name
-        about = path.lstat()
-        seen[name] = (*found, about.st_rdev, _holes(path) if stat.S_ISREG(about.st_mode) else [])
+        info = path.lstat()
+        seen[name] = (*entry, info.st_rdev, _holes(path) if stat.S_ISREG(info.st_mode) else [])
     return seen
 
 
 def _holes(path):
-    """Where data begin and end, in turn."""
-    found, at = [], 0
+    """Return the alternating start and end offsets of a file's data ranges."""
+    offsets, at = [], 0
     with path.open("rb", buffering=0) as file, contextlib.suppress(OSError):
         while True:
             for whence in (os.SEEK_DATA, os.SEEK_HOLE):
                 at = os.lseek(file.fileno(), at, whence)
-                found.append(at)
-    return found
+                offsets.append(at)
+    return offsets
 
 
 def missing_kinds(directory):
-    """Kinds of records that a running metadata node should have by now, and has not."""
-    missing = {True: set(OF_ROOT), False: set(OF_SHARDS)}
+    """Return the expected record kinds that a running metadata node has not stored."""
+    missing = {True: set(ROOT_PREFIXES), False: set(SHARD_PREFIXES)}
     with lmdb.open(str(directory / "state"), readonly=True) as store, store.begin() as view:
-        for key, value in list(_beginning(view, META_PREFIX)):
+        for key, value in list(_with_prefix(view, META_PREFIX)):
             slot = pack_slot(decode_group(value[CHECKSUM_BYTES:]).slot)
             of_root = int.from_bytes(key[len(META_PREFIX) :]) == ROOT_GROUP
             for kind in sorted(missing[of_root]):
-                if any(_beginning(view, slot + kind.encode())):
+                if any(_with_prefix(view, slot + kind.encode())):
                     missing[of_root].remove(kind)
     return missing[True] | missing[False]
 
 
-def _beginning(view, prefix):
-    """Yield the records whose keys begin so."""
+def _with_prefix(view, prefix):
+    """Yield the records whose keys start with `prefix`."""
     with view.cursor() as records:
-        there = records.set_range(prefix)
-        while there and records.key().startswith(prefix):
+        valid = records.set_range(prefix)
+        while valid and records.key().startswith(prefix):
             yield records.item()
-            there = records.next()
+            valid = records.next()

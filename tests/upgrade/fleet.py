@@ -1,4 +1,4 @@
-"""Nodes and mounts that go from one software to another, one by one, as `docs/upgrade.md` says."""
+"""Switches nodes and mounts between software versions one by one, as in `docs/upgrade.md`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.system.nodes import runs, stop
 
 
 class Fleet:
-    """What runs of a cluster, by name: its nodes, and mounts as their mount points are called."""
+    """A cluster's nodes and mounts by name; a mount is named after its mount point."""
 
     def __init__(self, cluster, mounts, nameless):
         self.cluster = cluster
@@ -17,7 +17,7 @@ class Fleet:
         self.nameless = nameless
 
     def replace(self, software, *names):
-        """Have these run another software, and wait until the cluster is well again."""
+        """Restart the named nodes and mounts with `software`, and wait for health."""
         nodes = [name for name in names if name not in self.mounts]
         stop(self.cluster, *nodes)
         for name in nodes:
@@ -29,19 +29,19 @@ class Fleet:
                 until(lambda name=name: runs(self.cluster, name), seconds=60, what=f"{name} runs")
         seen = {}
 
-        def well():
+        def healthy():
             admin = self.cluster.state / "admin"
             done = software.cfs("status", "--json", "--dir", admin, check=False)
             seen["why"] = done.stderr or _missing(json.loads(done.stdout), nodes, software.version)
             return not seen["why"]
 
-        until(well, seconds=30 * LENIENT, what=lambda: seen["why"])
+        until(healthy, seconds=30 * LENIENT, what=lambda: seen["why"])
 
 
 def _missing(status, nodes, version):
-    """Say what is missing until the next node may go; empty when nothing is."""
+    """Describe why the next node cannot be restarted yet; empty if it can."""
     runs = {n["name"]: (n["heartbeat"] or {}).get("version") for n in status["nodes"]}
-    said = [f"{name} runs {runs[name]}" for name in nodes if runs[name] != version]
+    reasons = [f"{name} runs {runs[name]}" for name in nodes if runs[name] != version]
     if status["health"] != "ok":
-        said.append(f"{status['health']}: {status['problems']}")
-    return "; ".join(said)
+        reasons.append(f"{status['health']}: {status['problems']}")
+    return "; ".join(reasons)

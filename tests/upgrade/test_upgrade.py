@@ -1,8 +1,9 @@
-"""From the first software to today's, back, and on to where no way leads back.
+"""Upgrade from the oldest release, roll back, and finally finish the upgrade.
 
-One cluster, filled by the old software, goes through all tests, in this order. What is judged: what
-was stored is there after each way, byte for byte, as old and new commands show it; programs with
-open files and locks notice nothing; fsck and scrub find nothing; who is too old is told so.
+One cluster, filled by the old software, goes through all tests in this order. They check that
+stored data is identical after each transition, as old and new commands report it; that programs
+with open files and locks notice nothing; that fsck and scrub find nothing; and that outdated
+software gets a clear error.
 """
 
 import json
@@ -35,25 +36,25 @@ ORDERS = {
 
 @pytest.fixture
 def holder(fleet, request):
-    """A program with locks, open files and a listing under way; it verifies them at the end."""
-    place = fleet.cluster.mount / f"held by {request.node.name}"
-    place.mkdir()
+    """A program with locks, open files and an unfinished listing, verified at the end."""
+    directory = fleet.cluster.mount / f"held by {request.node.name}"
+    directory.mkdir()
     held = subprocess.Popen(
-        [sys.executable, "-c", HOLDER, place, str(full(3000, 100)), "0.2"],
+        [sys.executable, "-c", HOLDER, directory, str(full(3000, 100)), "0.2"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:
         assert held.stdout.readline() == "ready\n"
         yield held
-        said, _ = held.communicate("go on\n", timeout=60)
-        assert (held.returncode, said) == (0, "done\n")
+        output, _ = held.communicate("go on\n", timeout=60)
+        assert (held.returncode, output) == (0, "done\n")
     finally:
         held.kill()
 
 
 @pytest.mark.parametrize("order", ORDERS if FULL else ["halfway"])
 @pytest.mark.usefixtures("holder", "backups")
-def test_there_and_back_under_load(fleet, was, order, old, new):
+def test_upgrade_and_rollback_under_load(fleet, was, order, old, new):
     cluster = fleet.cluster
     one, other, *_ = fleet.mounts.values()
     until(
@@ -83,20 +84,20 @@ def test_there_and_back_under_load(fleet, was, order, old, new):
 
 
 def names_versions(status):
-    """Tell whether a status says that versions differ if, and only if, they do."""
+    """Return whether the status reports mixed versions exactly when there are some."""
     running = {node["heartbeat"]["version"] for node in status["nodes"] if node["heartbeat"]}
-    return any("run version" in said for said in status["problems"]) == (len(running) > 1)
+    return any("run version" in message for message in status["problems"]) == (len(running) > 1)
 
 
 def assert_whole(cluster):
-    """Neither fsck nor scrub, which compares the replicas too, finds anything."""
+    """Assert that fsck and scrub, which also compares replicas, find no problems."""
     scrub(cluster)
     assert fsck(cluster)[0]["findings"] == 0
     assert findings(cluster, "--all") == []
 
 
-def test_what_the_old_software_backed_up_is_restored(fleet, was, backups, old, new):
-    """All metadata nodes are lost. Storage nodes and a mount go on with the old software."""
+def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, new):
+    """All metadata nodes are lost. Storage nodes and a mount keep the old software."""
     cluster = fleet.cluster
     fleet.nameless.close()
     for mount in fleet.mounts.values():
@@ -106,12 +107,12 @@ def test_what_the_old_software_backed_up_is_restored(fleet, was, backups, old, n
     key = shutil.copy(cluster.state / "meta1" / "master.key", backups)
     for name in metas:
         shutil.rmtree(cluster.state / name)
-    place = cluster.state / "meta1"
-    words = ("admin", "restore", "--dir", place, "--log-file", "log/node.log")
+    directory = cluster.state / "meta1"
+    args = ("admin", "restore", "--dir", directory, "--log-file", "log/node.log")
     if FULL:
-        new.cfs(*words, backups / "without", "--master-key", key)
-        shutil.rmtree(place)
-    new.cfs(*words, backups / "with")
+        new.cfs(*args, backups / "without", "--master-key", key)
+        shutil.rmtree(directory)
+    new.cfs(*args, backups / "with")
     cluster.cfs = new.cfs
     cluster.up("--meta", len(metas))
     for mount in list(fleet.mounts.values())[1:]:
@@ -119,7 +120,7 @@ def test_what_the_old_software_backed_up_is_restored(fleet, was, backups, old, n
     assert not differences(was, pictures(cluster, cluster.mount))
 
 
-def test_nothing_old_takes_part_once_the_upgrade_is_finished(fleet, was, old, new, tmp_path):
+def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, new, tmp_path):
     cluster = fleet.cluster
     cluster.cfs = new.cfs
     *storages, last = cluster.nodes("storage")
@@ -132,14 +133,14 @@ def test_nothing_old_takes_part_once_the_upgrade_is_finished(fleet, was, old, ne
     assert "older software: mnt2" in new.cfs(*finish, check=False).stderr
     if not FULL:
         fleet.replace(new, "mnt2")
-        shown = ("admin", "upgrade", "status", *admin(cluster))
-        until(lambda: "mnt2" not in new.cfs(*shown).stdout, seconds=60, what="mnt2 seen")
+        status_args = ("admin", "upgrade", "status", *admin(cluster))
+        until(lambda: "mnt2" not in new.cfs(*status_args).stdout, seconds=60, what="mnt2 seen")
     new.cfs(*finish, *["--shut-out"] * FULL)
     assert "at level 4" in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
 
     new.cfs("admin", "backup", tmp_path / "backup", *admin(cluster))
     token = new.cfs("node", "token", "--role", "client", *admin(cluster)).stdout.strip()
-    for words, said in (
+    for args, message in (
         (("status", *admin(cluster)), "unknown version: upgrade"),
         (("serve", "meta", "--dir", cluster.state / "meta1"), "unknown version: upgrade"),
         (("serve", "storage", "--dir", cluster.state / "storage1"), "unknown version: upgrade"),
@@ -148,9 +149,9 @@ def test_nothing_old_takes_part_once_the_upgrade_is_finished(fleet, was, old, ne
         (("admin", "restore", tmp_path / "backup", "--dir", tmp_path / "r"), "use a newer cfs"),
         *([(("mount", "--dir", late, empty), "upgrade the older one")] * FULL),
     ):  # fmt: skip
-        done = old.cfs(*words, check=False)
+        done = old.cfs(*args, check=False)
         assert done.returncode
-        assert said in done.stderr
+        assert message in done.stderr
     if FULL:
         with pytest.raises(TimeoutError):
             (fleet.mounts["mnt2"] / "tree" / "small").read_bytes()

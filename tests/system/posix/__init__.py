@@ -1,12 +1,12 @@
-"""What POSIX and Linux say of every operation: a table of operation, condition, expected outcome.
+"""POSIX and Linux conformance tables: operation, precondition and expected outcome.
 
-table        how a row is written
-words        the words about names and attributes: one system call each
-open_files   the words about open files
-paths        every operation that takes a path, under every condition of a path
-names        making, removing, linking and moving names
-permissions  who may do what; set-id bits, sticky directories, inherited groups
+table        the row syntax
+words        row commands for directory entries and attributes, one system call each
+open_files   row commands for open files
+paths        every path-based operation with every kind of path
+names        creating, removing, linking and renaming
+permissions  access checks, set-id bits, sticky directories, inherited groups
 contents     reading, writing, seeking, allocating, mapping, locking
-metadata     attributes, extended attributes, times
-runner       the program that carries out rows in a directory
+metadata     attributes, extended attributes, timestamps
+runner       the program that executes the rows in a directory
 """

@@ -1,4 +1,4 @@
-"""Attributes, extended attributes, and which operation changes which time of what."""
+"""Conformance rows for attributes, extended attributes and timestamp updates."""
 
 # ruff: noqa: E501 - rows are read as lines
 
@@ -113,11 +113,11 @@ root | file f           | setxattr f user.@250 v                            | ok
 root | file f           | setxattr f user.@251 v                            | ERANGE
 root | file f           | setxattr f user.a %65537                          | E2BIG
 root | file f           | setxattr f user.a %4000; getxattr f user.a        | 4000
-root | file f; setxattr f user.a vvvv | getxattr_room f user.a 0            | 4
-root | file f; setxattr f user.a vvvv | getxattr_room f user.a 4            | 4
-root | file f; setxattr f user.a vvvv | getxattr_room f user.a 3            | ERANGE
-root | file f; setxattr f user.a vvvv | listxattr_room f 0                  | 7
-root | file f; setxattr f user.a vvvv | listxattr_room f 6                  | ERANGE
+root | file f; setxattr f user.a vvvv | getxattr_size f user.a 0            | 4
+root | file f; setxattr f user.a vvvv | getxattr_size f user.a 4            | 4
+root | file f; setxattr f user.a vvvv | getxattr_size f user.a 3            | ERANGE
+root | file f; setxattr f user.a vvvv | listxattr_size f 0                  | 7
+root | file f; setxattr f user.a vvvv | listxattr_size f 6                  | ERANGE
 root | dir d            | setxattr d user.a v; getxattr d user.a            | v
 root | file f           | open a f r; fsetxattr a user.a v; getxattr f user.a | v
 root | symlink t l      | lsetxattr l user.a v                              | EPERM

@@ -1,4 +1,4 @@
-"""Making, removing, linking and moving names: what is refused, and what is there afterwards."""
+"""Conformance rows for creating, removing, linking and renaming directory entries."""
 
 # ruff: noqa: E501 - rows are read as lines
 
@@ -165,7 +165,7 @@ root | symlink b a; symlink c b; file c | stat a                           | fil
 root | symlink b a; symlink a b     | stat a                               | ELOOP
 root | symlink . l; file f          | stat l/l/l/l/l/l/l/l/l/l/f           | file
 root | symlink /dev/null l          | open a l w; write a hi               | 2
-# --- rename: what it says
+# --- rename: results
 root | file f                       | rename f g; stat f                   | ENOENT
 root | file f 0644 text             | rename f g; cat g                    | text
 root | file f                       | rename f f                           | ok

@@ -1,4 +1,4 @@
-"""The words about open files.
+"""The row commands that operate on open files.
 
 A row names the descriptors it opens.
 """
@@ -33,7 +33,7 @@ _mmap.argtypes = [
 
 
 class OpenFiles(Words):
-    """All words: those about open files, beside those of `Words`."""
+    """All row commands: those of `Words`, plus those for open files."""
 
     def do_open(self, name, path, flags, mode="0644"):
         bits = 0
@@ -65,7 +65,7 @@ class OpenFiles(Words):
         return str(os.writev(self._fd(fd), [t.encode() for t in texts]))
 
     def do_write_bad(self, fd):
-        """From an address that is not there."""
+        """Write from an invalid buffer address."""
         checked(LIBC.write(self._fd(fd), ctypes.c_void_p(1), ctypes.c_size_t(10)))
 
     def do_read_bad(self, fd):
@@ -147,9 +147,9 @@ class OpenFiles(Words):
         fcntl.fcntl(self._fd(fd), fcntl.F_OFD_SETLK, wanted)
 
     def do_refused(self, *call):
-        """Carry out a call that must fail, and go on."""
-        given = outcome(self, " ".join(call))
-        assert given.startswith("E"), given
+        """Run a call that must fail, and continue with the row."""
+        result = outcome(self, " ".join(call))
+        assert result.startswith("E"), result
 
     def do_by_handle(self, path, *call):
         """Take a file's handle, carry out a call, and read the file by its handle."""
@@ -179,16 +179,16 @@ class OpenFiles(Words):
         fcntl.fcntl(self._fd(fd), fcntl.F_SETFL, flags | os.O_APPEND)
 
     def do_poll(self, fd):
-        """A file is always ready."""
+        """Poll a file and return the number of ready descriptors."""
         poll = select.poll()
         poll.register(self._fd(fd), select.POLLIN | select.POLLOUT)
         return str(len(poll.poll(1000)))
 
 
 def outcome(words, calls):
-    """Carry out calls; give `ok`, the name of an errno, or the text of the last."""
+    """Run calls and return `ok`, an errno name, or the last call's result."""
     try:
-        given = words.do(calls)
+        result = words.do(calls)
     except OSError as error:
         return errno.errorcode[error.errno]
-    return "ok" if given is None else given
+    return "ok" if result is None else result

@@ -7,7 +7,7 @@ SETUP = (
     "dir shut 0777; file shut/x 0666; dir shut/d 0777; mode shut 0000; "
     "dir fixed 0777; file fixed/x 0666; dir fixed/d 0777; mode fixed 0555"
 )
-"""`shut` cannot be searched, `fixed` not be written, by others than root."""
+"""The fixture tree; non-root users cannot search `shut` or write to `fixed`."""
 
 OPERATIONS = {
     "stat": "stat {}", "lstat": "lstat {}", "open": "open x {} r", "open to write": "open x {} w",
@@ -37,18 +37,18 @@ ALWAYS = {
     "dangling/x": "ENOENT",
     '""': "ENOENT",
 }
-"""What every operation says of such a path."""
-MAKING = (
+"""Paths for which every operation fails with the same errno."""
+CREATING = (
     "open or create", "create", "mkdir", "rename onto", "rename if free", "link as", "symlink",
     "mkfifo", "mknod", "mksocket",
 )  # fmt: skip
-TAKEN = ("unlink", "rename", "exchange", "rename onto")
+REMOVING = ("unlink", "rename", "exchange", "rename onto")
 
 # for one condition: (path, outcome of all operations not listed, outcomes of those listed)
 CONDITIONS = (
-    ("root", "x", "ENOENT", dict.fromkeys(MAKING, "ok")),
-    ("root", "@255", "ENOENT", dict.fromkeys(MAKING, "ok")),
-    ("root", "~4095x", "ENOENT", dict.fromkeys(MAKING, "ok")),
+    ("root", "x", "ENOENT", dict.fromkeys(CREATING, "ok")),
+    ("root", "@255", "ENOENT", dict.fromkeys(CREATING, "ok")),
+    ("root", "~4095x", "ENOENT", dict.fromkeys(CREATING, "ok")),
     ("root", "dangling", "ENOENT", {
         "lstat": "link", "open or create": "ok", "create": "EEXIST", "open O_PATH": "ENOENT",
         "open unfollowed": "ELOOP", "mkdir": "EEXIST", "rmdir": "ENOTDIR", "unlink": "ok",
@@ -87,7 +87,7 @@ CONDITIONS = (
         "mkfifo": "EEXIST", "mknod": "EEXIST", "mksocket": "EEXIST", "chdir": "ENOTDIR",
         "exec": "EACCES", "getxattr": "ENODATA", "removexattr": "ENODATA", "tmpfile": "ENOTDIR",
     }),
-    ("ann", "fixed/x", "ok", dict.fromkeys(TAKEN, "EACCES") | {
+    ("ann", "fixed/x", "ok", dict.fromkeys(REMOVING, "EACCES") | {
         "stat": "file", "lstat": "file", "create": "EEXIST", "open directory": "ENOTDIR",
         "list": "ENOTDIR", "mkdir": "EEXIST", "rmdir": "EACCES", "link as": "EEXIST",
         "symlink": "EEXIST", "readlink": "EINVAL", "rename if free": "EEXIST",
@@ -95,7 +95,7 @@ CONDITIONS = (
         "exec": "EACCES", "getxattr": "ENODATA", "removexattr": "ENODATA", "tmpfile": "ENOTDIR",
         "chmod": "EPERM", "chown": "EPERM", "lchown": "EPERM",
     }),
-    ("ann", "fixed/new", "ENOENT", dict.fromkeys(MAKING, "EACCES")),
+    ("ann", "fixed/new", "ENOENT", dict.fromkeys(CREATING, "EACCES")),
 )  # fmt: skip
 
 

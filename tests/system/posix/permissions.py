@@ -1,4 +1,4 @@
-"""Who may do what: permission bits, owners, sticky directories, set-id bits, inherited groups."""
+"""Conformance rows for permissions, owners, sticky directories and set-id bits."""
 
 # ruff: noqa: E501 - rows are read as lines
 
@@ -9,7 +9,7 @@ _SCRIPT = "#!/bin/true"
 
 
 def _classes():
-    """Each class of users is ruled by its own three bits, and by no other's."""
+    """Yield rows checking that owner, group and others each obey only their own bits."""
     for user, shift in (("ann", 6), ("cat", 3), ("bob", 0)):
         for bits in range(8):
             for letter, bit in (("r", 4), ("w", 2)):
@@ -18,7 +18,7 @@ def _classes():
                 setup = f"file f {mode}; own f 20001:20001"
                 yield Row(user, setup, _BITS[letter], expected)
                 yield Row(user, setup, f"access f {letter}", expected)
-            # whoever may execute a script must be able to read it too
+            # executing a script also requires read permission
             mode = f"{bits << shift:04o}"
             setup = f"file f {mode} {_SCRIPT}; own f 20001:20001"
             expected = "0" if bits & 5 == 5 else None if bits & 1 else "EACCES"
@@ -27,7 +27,7 @@ def _classes():
 
 
 def _directories():
-    """Reading a directory lists it, searching leads through it, writing changes it."""
+    """Yield rows for the read, search and write permissions of directories."""
     for user, shift in (("ann", 6), ("cat", 3), ("bob", 0)):
         for bits in range(8):
             mode = f"{bits << shift:04o}"

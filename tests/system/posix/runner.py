@@ -1,4 +1,4 @@
-"""Carry out every row of the table in a directory, and print what came of those that differ.
+"""Execute all conformance rows in a directory and print the unexpected outcomes.
 
 Run as a program: python -m tests.system.posix.runner DIRECTORY. Prints JSON: how many rows there
 are, and a list of [row, outcome] where the outcome is not the expected one.
@@ -19,12 +19,12 @@ TABLES = (paths, names, permissions, contents, metadata)
 
 
 def table():
-    """Give every row."""
+    """Return the rows of all conformance tables."""
     return [row for module in TABLES for row in module.ROWS]
 
 
-def carry_out(base, row, number):
-    """Give the outcome of one row, in a directory of its own."""
+def run_row(base, row, number):
+    """Execute one row in its own directory and return the outcome."""
     words = OpenFiles()
     here = f"row{number}"
     os.chdir(base)
@@ -56,9 +56,9 @@ def main():
     wrong = []
     rows = table()
     for number, row in enumerate(rows):
-        came = carry_out(base, row, number)
-        if came != row.expected and not (row.expected == "ok" and not came.startswith("E")):
-            wrong.append([str(row), came])
+        actual = run_row(base, row, number)
+        if actual != row.expected and not (row.expected == "ok" and not actual.startswith("E")):
+            wrong.append([str(row), actual])
     print(json.dumps({"rows": len(rows), "wrong": wrong}))
 
 

@@ -1,4 +1,4 @@
-"""How a row is written: `user | setup | calls | outcome`.
+"""The syntax of a conformance row: `user | setup | calls | outcome`.
 
 Setup is done by root and must succeed. The calls are the user's; the outcome is that of the last:
 the name of an errno, `ok`, or the text it gives. Calls are separated by `;`, words by blanks.
@@ -23,17 +23,17 @@ class Row(NamedTuple):
 
 def rows(text):
     """Read a table; a line that begins with # is a comment."""
-    found = []
+    parsed = []
     for line in text.splitlines():
         if line.strip() and not line.lstrip().startswith("#"):
             fields = [field.strip() for field in line.split("|")]
             assert len(fields) == 4, line
-            found.append(Row(*fields))
-    return found
+            parsed.append(Row(*fields))
+    return parsed
 
 
 def expand(word):
-    """Give the path or word that is meant."""
+    """Expand the abbreviations for empty paths, long names and long paths."""
     if word == '""':
         return ""
     if "@" in word and word.partition("@")[2][:3].isdigit():
@@ -41,6 +41,6 @@ def expand(word):
         return before + "n" * int(after[:3]) + after[3:]
     if word.startswith("~") and word[1:5].isdigit():
         length, name = int(word[1:5]), word[5:]
-        room = length - len(name)
-        return "./" * (room // 2 - 1) + "./" + "/" * (room % 2) + name
+        padding = length - len(name)
+        return "./" * (padding // 2 - 1) + "./" + "/" * (padding % 2) + name
     return word

@@ -1,6 +1,6 @@
-"""The words about names and attributes: each is one system call, or says what one call shows.
+"""The row commands for directory entries and attributes; each wraps one system call.
 
-A word's arguments are text. What it gives is compared as text; an error is raised as OSError.
+Arguments are strings, results are compared as strings, and errors are raised as OSError.
 """
 
 # ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH108, PTH115, PTH116, PTH123, PTH208, PTH211
@@ -23,7 +23,7 @@ _KINDS = {
 }  # fmt: skip
 _XATTR = {"create": os.XATTR_CREATE, "replace": os.XATTR_REPLACE}
 _TICK_S = 0.012
-"""More than the clock of a local file system's times takes to move."""
+"""A delay longer than the timestamp granularity of a local file system."""
 
 
 def checked(result):
@@ -34,18 +34,18 @@ def checked(result):
 
 
 class Words:
-    """The words, and the descriptors a row has opened."""
+    """Interprets row commands and tracks the descriptors that a row has opened."""
 
     def __init__(self):
         self._files = {}
 
     def do(self, calls):
-        """Carry out calls; give what the last one gives."""
-        given = None
+        """Run semicolon-separated calls and return the last one's result."""
+        result = None
         for call in calls.split(";"):
             word, *arguments = (expand(w) for w in call.split())
-            given = getattr(self, f"do_{word}")(*arguments)
-        return given
+            result = getattr(self, f"do_{word}")(*arguments)
+        return result
 
     def close_all(self):
         for fd in self._files.values():
@@ -58,7 +58,7 @@ class Words:
     def _fd(self, name):
         return self._files[name] if name in self._files else int(name)
 
-    # --- making and removing
+    # --- creating and removing
 
     def do_file(self, path, mode="0644", text=""):
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -129,7 +129,7 @@ class Words:
         for number in range(int(count)):
             self.do_file(f"{prefix}{number}")
 
-    # --- looking
+    # --- inspection
 
     def do_stat(self, path, field="kind"):
         return self._field(os.stat(path), field)
@@ -141,16 +141,16 @@ class Words:
         return self._field(os.fstat(self._fd(fd)), field)
 
     @staticmethod
-    def _field(found, field):
+    def _field(info, field):
         if field == "kind":
-            return _KINDS[stat.S_IFMT(found.st_mode)]
+            return _KINDS[stat.S_IFMT(info.st_mode)]
         if field == "mode":
-            return f"{stat.S_IMODE(found.st_mode):04o}"
+            return f"{stat.S_IMODE(info.st_mode):04o}"
         if field == "owner":
-            return f"{found.st_uid}:{found.st_gid}"
+            return f"{info.st_uid}:{info.st_gid}"
         if field == "rdev":
-            return f"{os.major(found.st_rdev)}:{os.minor(found.st_rdev)}"
-        return str(getattr(found, f"st_{field}"))
+            return f"{os.major(info.st_rdev)}:{os.minor(info.st_rdev)}"
+        return str(getattr(info, f"st_{field}"))
 
     def do_same(self, one, other):
         return str(os.path.samestat(os.lstat(one), os.lstat(other)))
@@ -173,7 +173,7 @@ class Words:
         return str(len(os.listdir(path)))
 
     def do_types(self, path):
-        """What d_type says."""
+        """List a directory's entries with their d_type."""
         with os.scandir(path) as entries:
             kinds = [
                 (e.name, "l" if e.is_symlink() else "d" if e.is_dir() else "f") for e in entries
@@ -198,11 +198,11 @@ class Words:
                 os.write(writer, str(error.errno).encode())
             os._exit(9)
         os.close(writer)
-        said = os.read(reader, 20)
+        error_number = os.read(reader, 20)
         os.close(reader)
         _, status = os.waitpid(child, 0)
-        if said:
-            raise OSError(int(said), os.strerror(int(said)))
+        if error_number:
+            raise OSError(int(error_number), os.strerror(int(error_number)))
         return str(os.waitstatus_to_exitcode(status))
 
     # --- attributes
@@ -240,7 +240,7 @@ class Words:
             os.utime(path, ns=(int(atime), int(mtime)))
 
     def do_utimensat(self, path, atime, mtime):
-        """Each of the two: now, omit, a number of nanoseconds, bad."""
+        """Call utimensat; each time is `now`, `omit`, `bad` or a number of nanoseconds."""
         values = []
         for word in (atime, mtime):
             special = {"now": (1 << 30) - 1, "omit": (1 << 30) - 2, "bad": 1_000_000_000}.get(word)
@@ -261,13 +261,13 @@ class Words:
         value = os.getxattr(path, name)
         return value.decode() if len(value) < 100 else str(len(value))
 
-    def do_getxattr_room(self, path, name, size):
-        room = ctypes.create_string_buffer(int(size) + 1)
-        return str(checked(LIBC.getxattr(os.fsencode(path), name.encode(), room, int(size))))
+    def do_getxattr_size(self, path, name, size):
+        buffer = ctypes.create_string_buffer(int(size) + 1)
+        return str(checked(LIBC.getxattr(os.fsencode(path), name.encode(), buffer, int(size))))
 
-    def do_listxattr_room(self, path, size):
-        room = ctypes.create_string_buffer(int(size) + 1)
-        return str(checked(LIBC.listxattr(os.fsencode(path), room, int(size))))
+    def do_listxattr_size(self, path, size):
+        buffer = ctypes.create_string_buffer(int(size) + 1)
+        return str(checked(LIBC.listxattr(os.fsencode(path), buffer, int(size))))
 
     def do_listxattr(self, path):
         return " ".join(sorted(n for n in os.listxattr(path) if n.startswith("user.")))
@@ -279,17 +279,17 @@ class Words:
         os.setxattr(self._fd(fd), name, value.encode())
 
     def do_recent(self, path, field):
-        """Tell whether a time is of the last minutes."""
+        """Return whether a timestamp is within ten minutes of now."""
         return str(abs(getattr(os.lstat(path), f"st_{field}") - time.time()) < 600)
 
     def do_touched(self, *words):
-        """Say which times of which paths a call changes: `touched d f -- unlink d/x`."""
+        """Report which timestamps a call changes: `touched d f -- unlink d/x`."""
         split = words.index("--")
         paths, call = words[:split], words[split + 1 :]
         before = [os.lstat(p) for p in paths]
         time.sleep(_TICK_S)
         getattr(self, f"do_{call[0]}")(*call[1:])
-        said = []
+        changes = []
         for path, old in zip(paths, before, strict=True):
             new = os.lstat(path)
             letters = "".join(
@@ -297,5 +297,5 @@ class Words:
                 for letter in "amc"
                 if getattr(new, f"st_{letter}time_ns") != getattr(old, f"st_{letter}time_ns")
             )
-            said.append(f"{path}:{letters or '-'}")
-        return " ".join(said)
+            changes.append(f"{path}:{letters or '-'}")
+        return " ".join(changes)

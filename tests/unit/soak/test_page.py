@@ -1,4 +1,4 @@
-"""The report of a soak shows what grew and what got slower, and nothing else as such."""
+"""The soak report highlights leaks and slowdowns, and nothing else."""
 
 import re
 
@@ -11,7 +11,7 @@ MIB = 1 << 20
 
 
 def life(pid, *, start, memory):
-    """Samples of a process, ten seconds apart, that has `memory(n)` MiB at its nth."""
+    """Return samples of a process, ten seconds apart; sample n has `memory(n)` MiB."""
     return [
         Sample(at=start + 10 * n, pid=pid, memory=memory(n) * MIB, descriptors=20, threads=9)
         for n in range(50)
@@ -52,5 +52,5 @@ def test_percentiles_are_within_a_step():
     for number in range(1, 1001):
         latencies.add("some", 0.0, number / 1000)
     for share in (0.5, 0.99):
-        found = latencies.between("some", 0, 10, share)
-        assert share <= found < share * 1.1
+        quantile = latencies.between("some", 0, 10, share)
+        assert share <= quantile < share * 1.1
