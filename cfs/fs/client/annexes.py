@@ -1,4 +1,4 @@
-"""Keeps the state of gateways away from mounts: annexes, and the attributes named `user.s3*`.
+"""Hides gateway state from mounts: annex directories and the `user.s3*` xattrs.
 
 Only a *privileged* client sees that state: the S3 gateway, and the jobs that copy whole trees. For
 every other client an annex is in no listing and has no name, and from level 4 on the attributes
@@ -27,12 +27,12 @@ from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import identity, refuse
 
 NOTES = b"user.s3"
-"""The attribute that describes an object; the gateway's other attributes begin with it."""
-_BELOW_NOTES = NOTES + b"."
+"""The xattr that holds an S3 object's metadata; also the prefix of the other S3 xattrs."""
+_S3_XATTR_PREFIX = NOTES + b"."
 
 
 class Entries(Protocol):
-    """What is asked of `Names`."""
+    """The methods of `Names` that this module needs."""
 
     async def getattr(self, ino: int) -> Attr: ...
     async def entry(self, parent: int, name: bytes) -> Attr: ...
@@ -40,13 +40,13 @@ class Entries(Protocol):
 
 
 class Listings(Protocol):
-    """What is asked of `Directories`."""
+    """The methods of `Directories` that this module needs."""
 
     def pages(self, ino: int) -> AsyncIterator[list[Listed]]: ...
 
 
 class Annexes:
-    """The annex operations of `Files`."""
+    """Operations on annexes, the hidden subdirectories that hold gateway state."""
 
     names: Entries
     directories: Listings
@@ -57,12 +57,12 @@ class Annexes:
 
     @property
     def available(self) -> bool:
-        """Whether the cluster's level has annexes."""
+        """Whether the cluster's feature level supports annex directories."""
         return self._client.router.level() >= ANNEX_LEVEL
 
     def hides_xattr(self, name: bytes) -> bool:
-        """Tell whether an extended attribute is hidden from this client."""
-        reserved = name == NOTES or name.startswith(_BELOW_NOTES)
+        """Return whether an extended attribute is hidden from this client."""
+        reserved = name == NOTES or name.startswith(_S3_XATTR_PREFIX)
         return reserved and not self.privileged and self.available
 
     def check_name(self, name: bytes) -> None:
@@ -71,7 +71,7 @@ class Annexes:
             raise FsError(errno.ENOENT)
 
     async def make(self, parent: int) -> Attr:
-        """Create the annex of a directory. Raises as `MakeAnnex`."""
+        """Create a directory's hidden annex subdirectory. Raises as `MakeAnnex`."""
         refuse(parent)
         client, op = self._client, MakeAnnex(parent=parent)
         with client.fences.request() as token:
@@ -90,11 +90,9 @@ class Annexes:
         await client.session.mutate(shard_of(Ino(ino)), op, deadline=client.deadline())
 
     async def remove(self, ino: int, caller: Caller | None) -> bool:
-        """Remove the annex of a directory that has no other entry; tell whether there was one.
+        """Remove the annex of an otherwise empty directory; return whether one was removed.
 
-        Nothing is removed, and the answer is False, if one of its files is protected or not the
-        caller's to remove.
-
+        Nothing is removed if a file in the annex is protected or the caller may not remove it.
         Empty files need no permission: they stand for the directory itself or for a deletion.
         """
         directory = await self.names.getattr(ino)
@@ -102,10 +100,10 @@ class Annexes:
             return False
         try:
             annex = await self.names.entry(ino, ANNEX)
-            async for _, listed in self._below(annex.ino):
+            async for _, listed in self._descendants(annex.ino):
                 if listed.attr is not None and listed.kind == stat.S_IFREG:
                     self._check_removal(directory, listed.attr, caller)
-            async for parent, listed in self._below(annex.ino):
+            async for parent, listed in self._descendants(annex.ino):
                 await self.names.remove_entry(parent, listed.name, listed.kind)
             await self.names.remove_entry(ino, ANNEX, stat.S_IFDIR)
         except FsError as error:
@@ -121,29 +119,30 @@ class Annexes:
         if file.size:
             access.may_remove(directory, file, caller)
 
-    async def _below(self, ino: int) -> AsyncIterator[tuple[int, Listed]]:
-        """Yield every entry below a directory with its parent, a directory after its entries."""
+    async def _descendants(self, ino: int) -> AsyncIterator[tuple[int, Listed]]:
+        """Yield every entry below a directory with its parent inode, in post-order."""
         async for page in self.directories.pages(ino):
             for listed in page:
                 if listed.kind == stat.S_IFDIR:
-                    async for found in self._below(listed.ino):
-                        yield found
+                    async for descendant in self._descendants(listed.ino):
+                        yield descendant
                 yield ino, listed
 
 
 def rebound(value: bytes, source: Attr, copy: Attr) -> bytes:
-    """Return the `NOTES` attribute for a copy that has the same bytes as its source.
+    """Return the S3 metadata xattr for a byte-identical copy of a file.
 
-    The ETag in it is valid for one inode and data version (`cfs.fs.gateway.s3.objects.metadata`). It is valid
-    for the copy only if it was valid for the source.
+    The stored ETag is valid for one inode and data version (see
+    `cfs.fs.gateway.s3.objects.metadata`). It is valid for the copy only if it was valid for the
+    source.
     """
     try:
-        notes = msgspec.json.decode(value, type=dict)
+        metadata = msgspec.json.decode(value, type=dict)
     except UNREADABLE:
         return value
-    ino = notes.get("ino", source.ino)
+    ino = metadata.get("ino", source.ino)
     same = isinstance(ino, int) and ino > 0 and identity(ino) == identity(source.ino)
-    valid = same and notes.get("version") == source.data_version
+    valid = same and metadata.get("version") == source.data_version
     return msgspec.json.encode(
-        notes | {"ino": copy.ino, "version": copy.data_version if valid else 0}
+        metadata | {"ino": copy.ino, "version": copy.data_version if valid else 0}
     )

@@ -1,9 +1,11 @@
-"""The operations on attributes, extended ones too, and the figures of the whole file system.
+"""Client operations on attributes and extended attributes, and `statfs`.
 
-`setattr` is carried out here first where that is allowed (`local_changes`). Elsewhere it commits a
-file's dirty bytes first, so no later size, mode or time survives without them; a size is set under
-the WRITE lease, in order with the file's commits. Extended attributes are cached under the inode's
-lease: their names all together, small values one by one. Access lists come with the attributes.
+`setattr` is applied locally first where a lease allows it (`local_changes`). Otherwise it first
+commits the file's dirty data, so a later size, mode or time never survives a crash without that
+data. The size is set under the WRITE lease, ordered with the file's commits.
+
+Extended attributes are cached under the inode's lease: all names at once, small values
+individually. ACLs are part of the attributes.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class Attributes:
         mtime_ns: int | None = None, now: bool = False, drop_ids: bool = False,
         caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Change attributes; None leaves one. See `meta.SetAttr`.
+        """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`.
 
         Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES, EPERM.
         """
@@ -64,10 +66,10 @@ class Attributes:
         return await self.change(op)
 
     async def change(self, op: meta.SetAttr) -> Attr:
-        """Carry out `SetAttr`; see `setattr`."""
+        """Apply a `SetAttr` operation; see `setattr`."""
         refuse(op.ino)
         client, ino = self.client, op.ino
-        attributes.check_values(op)  # what cannot be encoded must not get into a lane
+        attributes.check_values(op)  # an operation that cannot be encoded must not be queued
         if op.size is not None:
             return await self._set_size(op, op.size)
         changed = await client.local.setattr(op, client.deadline())
@@ -76,12 +78,12 @@ class Attributes:
         file = client.inodes.file(ino)
         follow = Follow(op)
         if file is not None and file.unclean:
-            # the token is of before the operation is sent, wherever that happens
+            # Take the token now: the flush may send the operation.
             with client.fences.request() as token:
                 await client.queue.drained(client.deadline())
                 await client.writeback.flush(file, client.deadline(), follow=follow)
                 if follow.begun:
-                    return await self._answered(follow, file, token)
+                    return await self._await_reply(follow, file, token)
         if file is not None and file.inode.writable:
             async with file.flush_lock:  # in order with commits, which carry times
                 return await self._set(op, file, held=bool(file.inode.modes & Lease.WRITE))
@@ -92,7 +94,7 @@ class Attributes:
         gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
         now: bool = False, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """See `setattr`; not of the size."""
+        """Non-blocking form of `setattr`; cannot change the size."""
         attr = self.client.local.try_setattr(
             meta.SetAttr(
                 ino=ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns,
@@ -102,10 +104,10 @@ class Attributes:
         return None if attr is None else self._names.view(attr)
 
     async def _set(self, op: meta.SetAttr, file: File | None, *, held: bool) -> Attr:
-        """Have the shard change attributes.
+        """Send a `SetAttr` to the shard and return the new attributes.
 
-        `held`: under the WRITE lease and the file's lock, for which a recall waits, so on the lane
-        that waits for nobody.
+        `held` means that the caller holds the WRITE lease and the file's flush lock. A recall waits
+        for that lock, so the operation must use the data lane, which never waits for other clients.
         """
         client = self.client
         deadline = client.deadline()
@@ -115,15 +117,15 @@ class Attributes:
             if held and file is not None:
                 follow = Follow(op)
                 follow.begin(await client.session.data_lane(shard, deadline))
-                return await self._answered(follow, file, token)
+                return await self._await_reply(follow, file, token)
             _, result = await client.session.mutate(shard, op, deadline=deadline)
-            return self._taken(result.attrs[0], op, file, token)
+            return self._apply_reply(result.attrs[0], op, file, token)
 
-    async def _answered(self, follow: Follow, file: File, token: int) -> Attr:
+    async def _await_reply(self, follow: Follow, file: File, token: int) -> Attr:
         _, result = await follow.answer(self.client.deadline())
-        return self._taken(result.attrs[0], follow.op, file, token)
+        return self._apply_reply(result.attrs[0], follow.op, file, token)
 
-    def _taken(self, attr: Attr, op: meta.SetAttr, file: File | None, token: int) -> Attr:
+    def _apply_reply(self, attr: Attr, op: meta.SetAttr, file: File | None, token: int) -> Attr:
         self.client.cache.learn_change(attr, token)
         if op.atime_ns is not None and (inode := self.client.inodes.get(op.ino)) is not None:
             inode.atime_ns = UNREAD_NS
@@ -133,10 +135,10 @@ class Attributes:
                 file.mtime_ns = op.mtime_ns
         return self._names.view(attr)
 
-    async def _own(self, file: File, size: int, deadline: float) -> None:
-        """Take the WRITE lease, and room for `size`: who reads here sees it before the shard does.
+    async def _acquire_for_resize(self, file: File, size: int, deadline: float) -> None:
+        """Acquire the WRITE lease and reserve quota for `size`. Raises EDQUOT.
 
-        Raises EDQUOT.
+        Quota is reserved first because local readers see the new size before the shard does.
         """
         client = self.client
         while True:
@@ -147,7 +149,7 @@ class Attributes:
             await client.quotas.make_room(file, size, deadline, ahead=0)
 
     async def _set_size(self, op: meta.SetAttr, size: int) -> Attr:
-        """Set the size under the WRITE lease: bytes below it first, those above are forgotten."""
+        """Set a file's size under the WRITE lease, committing dirty data first."""
         client = self.client
         attr = await self._names.getattr(op.ino)
         if not stat.S_ISREG(attr.mode):
@@ -156,12 +158,12 @@ class Attributes:
             access.may_set(attr, op)
             attr = await self._retention.clear_expired(attr)
         file = client.ownership.file(op.ino)
-        file.opens += 1  # keeps this state the only one of the inode
+        file.opens += 1  # prevents a second `File` for the same inode
         try:
             while True:
                 deadline = client.deadline()
-                await self._own(file, size, deadline)
-                # under the lease nobody changes what this looks at, and the bytes are still here
+                await self._acquire_for_resize(file, size, deadline)
+                # Under the lease the attributes cannot change, and no data is discarded yet.
                 access.may_set(client.cache.attr(op.ino) or attr, op)
                 changed = await client.local.setattr(op, deadline)
                 if changed is not None:
@@ -174,14 +176,15 @@ class Attributes:
                         return self._names.view(changed)
                 async with file.flush_lock:
                     if file.inode.writable:
-                        return await self._cut(op, file, size, full=full)
+                        return await self._truncate(op, file, size, full=full)
         finally:
             self._locks.closed(file)
 
-    async def _cut(self, op: meta.SetAttr, file: File, size: int, *, full: bool) -> Attr:
-        """Set the size and forget what is dirty beyond it, holding the file's lock.
+    async def _truncate(self, op: meta.SetAttr, file: File, size: int, *, full: bool) -> Attr:
+        """Set the size and discard dirty data beyond it. The caller holds the flush lock.
 
-        `full`: what is dirty below it found no room before; without room it stays dirty.
+        `full` means that an earlier flush ran out of space. The remaining data is flushed again,
+        and stays dirty if it still does not fit.
         """
         client = self.client
         file.check_write(appends=False)
@@ -206,11 +209,12 @@ class Attributes:
         return attr
 
     async def _commit(self, file: File, size: int, deadline: float) -> bool:
-        """Commit what is dirty before a size is set; False: a full cluster has no room for it.
+        """Commit dirty data before a size change; return False if the cluster is full.
 
-        What will be cut is committed too: were it forgotten and the lease recalled before the size
-        is set, others would see the file as it never was. Without room it is forgotten under the
-        file's lock, for which a recall waits. Raises NoSpace where nothing would be cut.
+        Data beyond the new size is committed too. If it were discarded and the lease recalled
+        before the size is set, other clients would see a state that the file never had. In a full
+        cluster it is discarded under the flush lock, which a recall waits for. Raises NoSpace if
+        the file does not shrink.
         """
         try:
             await self.client.writeback.flush(file, deadline)
@@ -221,9 +225,9 @@ class Attributes:
         return True
 
     async def statfs(self, ino: int = 0) -> Totals:
-        """Give the cluster's capacity and free space in bytes, and its inodes.
+        """Return the cluster's capacity and free space in bytes, and its inode counts.
 
-        Of an inode in a tree with a quota: what that lets it hold.
+        For an inode inside a directory quota, the values reflect that quota.
         """
         client = self.client
         totals = await client.space.totals()
@@ -233,7 +237,7 @@ class Attributes:
         if attr is None and ino:
             try:
                 attr = await self._names.getattr(ino)
-            except FsError:  # removed meanwhile, or of a snapshot
+            except FsError:  # removed in the meantime, or in a snapshot
                 return totals
         if attr is None or not attr.project:
             return totals
@@ -242,7 +246,7 @@ class Attributes:
     # --- extended attributes
 
     async def find_xattr(self, ino: int, name: bytes) -> bytes | None:
-        """Give an extended attribute; None: the file has none of that name."""
+        """Return the value of an extended attribute, or None if it does not exist."""
         try:
             return await self.getxattr(ino, name)
         except FsError as error:
@@ -251,7 +255,7 @@ class Attributes:
             return None
 
     async def getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes:
-        """Give an extended attribute. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        """Return an extended attribute. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
         if self._names.annexes.hides_xattr(name):
             raise FsError(errno.ENODATA)
         if ino >= PAST:
@@ -286,7 +290,7 @@ class Attributes:
         return reply.value
 
     def try_getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes | None:
-        """See `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        """Non-blocking form of `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
         check_space(name)
         attr = self.client.cache.attr(ino)
         if attr is None or self._names.annexes.hides_xattr(name):
@@ -302,17 +306,17 @@ class Attributes:
         return inode.xattrs.get(name)
 
     async def listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes]:
-        """Give the names of all extended attributes that the caller may see."""
-        attr = await self._names.getattr(ino)  # under its lease the answer may be kept
-        return self._shown(attr, await self._xattr_names(ino), caller)
+        """Return the names of all extended attributes that the caller may see."""
+        attr = await self._names.getattr(ino)  # takes the lease that lets the names be cached
+        return self._visible_names(attr, await self._xattr_names(ino), caller)
 
     def try_listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes] | None:
-        """See `listxattr`."""
+        """Non-blocking form of `listxattr`."""
         attr = self.client.cache.attr(ino)
         names = None if attr is None else self.client.inodes[ino].xattr_names
-        return None if attr is None or names is None else self._shown(attr, names, caller)
+        return None if attr is None or names is None else self._visible_names(attr, names, caller)
 
-    def _shown(
+    def _visible_names(
         self, attr: Attr, names: frozenset[bytes], caller: Caller | None
     ) -> frozenset[bytes]:
         if names:
@@ -346,9 +350,9 @@ class Attributes:
         await self._change_xattr(op)
 
     def _set_as_mode(self, ino: int, value: bytes, caller: Caller | None) -> bool:
-        """Set an access list that a mode can say as the mode, ahead of the shard, if that may be.
+        """Apply a minimal ACL as a local chmod if possible; return whether that was done.
 
-        `cp -a` sets one on every file.
+        `cp -a` sets such an ACL on every file.
         """
         inode = self.client.delegations.mine(ino)
         attr = inode.attr if inode is not None else None

@@ -1,12 +1,12 @@
-"""The claim of every client on the whole file system: shared, or one client's alone.
+"""The shared or exclusive claim that each client holds on the whole file system.
 
-It is a lock on the root directory, at an offset where no program locks: read for shared, write for
-exclusive. So it is replicated, survives a change of leader, ends with its holder's session, and
-says who holds it. Whoever was killed holds it until that session has expired.
+The claim is a lock on the root directory at an offset that no application uses: a read lock for
+shared, a write lock for exclusive. It is therefore replicated, survives leader changes, ends with
+the holder's session, and identifies the holder. A killed client holds it until its session expires.
 
-When the shard's leader gave the session away, another may have had the file system alone meanwhile.
-A shared claim is taken again; what was cached has been dropped with the session. An exclusive
-one cannot be: the kernel below may hold what it never told us.
+If the session expired, another client may have mounted exclusively in the meantime. A shared claim
+can be taken again, because the caches were dropped with the session. An exclusive claim cannot,
+because the kernel may hold changes that it never passed to this client.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from cfs.fs.client.client import Client
 _LOG = structlog.get_logger()
 
 OWNER = 0xCF_0000_0001
-"""A number no kernel gives: those are hashed to 64 bits."""
+"""Lock owner id of the claim; the kernel's ids are 64-bit hashes and do not collide with it."""
 
 
 RETRY_S = 1.0
 
 
 class Claim:
-    """The claim of one client."""
+    """One client's shared or exclusive claim on the file system."""
 
     def __init__(self, client: Client, *, exclusive: bool) -> None:
         self._client = client
@@ -43,7 +43,7 @@ class Claim:
         client.on_expired.append(self._expired)
 
     async def take(self) -> None:
-        """Take the claim, or confirm that it is held. Raises EBUSY naming who is in the way."""
+        """Take or confirm the claim. Raises EBUSY naming the conflicting client."""
         client = self._client
         deadline = client.deadline()
         kind = LockKind.WRITE if self._exclusive else LockKind.READ
@@ -66,11 +66,13 @@ class Claim:
             self._shard, "meta.getlock", request, deadline=client.deadline()
         )
         name = reply.holder.name if reply.holder is not None else "another client"
-        how = "has it mounted" if self._exclusive else "has it mounted for itself alone"
+        how = "has it mounted" if self._exclusive else "has it mounted exclusively"
         return FsError(
             errno.EBUSY,
-            f"EBUSY: the file system is in use: {name} {how}; unmount there first "
-            "(a client that was killed counts for a minute more)",
+            (
+                f"EBUSY: the file system is in use: {name} {how}; unmount there first (a "
+                "killed client keeps its claim for another minute)"
+            ),
         )
 
     def _expired(self, shard: int) -> None:
@@ -78,19 +80,20 @@ class Claim:
             self._lost.set()
 
     async def keep(self) -> None:
-        """Take the claim again whenever it was lost, however long no shard answers.
+        """Retake the claim whenever the session expires, retrying while the shard is down.
 
-        Raises EBUSY when somebody has the file system alone, Unavailable when the claim was so.
+        Raises EBUSY if another client has mounted exclusively, and Unavailable if the lost claim
+        was exclusive.
         """
         while True:
             await self._lost.wait()
             self._lost = trio.Event()
             if self._exclusive:
                 raise Unavailable("the exclusive claim was lost with the session; mount again")
-            await self._again()
+            await self._retake()
             _LOG.warning("claim_taken_again")
 
-    async def _again(self) -> None:
+    async def _retake(self) -> None:
         while True:
             try:
                 await self.take()

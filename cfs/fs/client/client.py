@@ -1,8 +1,8 @@
-"""Holds the parts of one client together, and is the `Holder` its session asks about leases.
+"""Assembles the components of a client and implements the session's lease `Holder`.
 
-What a lease's end means is decided here, once: `forget` drops what was learnt of an inode and
-tells the gateway; an expired session drops a shard's worth, asks for the pins of open files again,
-and leaves dirty files suspect.
+The consequences of losing a lease are defined here: the inode's cached state is dropped and the
+gateway is notified. An expired session drops the cached state of a whole shard, requests the pins
+of open files again, and leaves dirty files suspect.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ from cfs.net.tasks import try_start
 
 _LOG = structlog.get_logger()
 
-TEND_S = 1.0
-"""How often the cache is looked at for what is no longer in use."""
+CACHE_TRIM_S = 1.0
+"""Interval between checks for cache entries to evict."""
 
 
 class NoKernel:
-    """A gateway that caches nothing below."""
+    """The `Kernel` implementation for gateways that have no kernel cache."""
 
     async def invalidate(self, ino: int) -> None:
-        """See `Kernel.invalidate`."""
+        """Do nothing: there is no kernel cache to invalidate."""
 
     async def drop_attributes(self, inos: Sequence[int]) -> None:
-        """See `Kernel.drop_attributes`."""
+        """Do nothing: there are no kernel-cached attributes."""
 
     async def let_go(self, inos: Sequence[int]) -> None:
-        """See `Kernel.let_go`."""
+        """Do nothing: there are no kernel-cached inodes."""
 
 
 class Client:
-    """The parts of one client. Everything is reached from here; `Files` is made of this."""
+    """The components of one file system client, on which `Files` is built."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Client:
         self.queue = Queue(self.inodes, self.limits)
         self.session = Session(self.router, self.fences, self, self.queue, self.limits)
         self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
-        self.leases.let_go = self._let_go
+        self.leases.let_go = self._prepare_release
         self.buffer = Buffer(self.limits.dirty)
         self.landing = Landing(
             room_bytes=self.limits.write,
@@ -112,7 +112,7 @@ class Client:
         self.xattr_names = XattrNames(self.session, self.fences, self.cache)
         self.delegations = Delegations(
             session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
-            ownership=self.ownership, limits=self.limits, tell_kernel=self._tell_kernel,
+            ownership=self.ownership, limits=self.limits, tell_kernel=self._invalidate_kernel,
         )  # fmt: skip
         self.ownership.take_known = self.delegations.entries.take_known
         self.queue.keeper = self.delegations
@@ -129,11 +129,11 @@ class Client:
         )
         self.nursery: trio.Nursery | None = None
         self.on_expired: list[Callable[[int], None]] = []
-        """Told of every shard whose leader gave the session's leases and locks away."""
+        """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
 
     async def start(self, nursery: trio.Nursery, session: int | None = None) -> None:
-        """Take a session id (unless given) and begin to renew and flush, in `nursery`."""
+        """Obtain a session id unless one is given, and start the background tasks."""
         self.nursery = nursery
         if session is None:
             session = await new_session(self.router, self.name, deadline=self.deadline())
@@ -141,22 +141,22 @@ class Client:
         self.writeback.start(nursery)
         self.space.start(nursery)
         self.quotas.start(nursery)
-        nursery.start_soon(self._tell_end)
-        nursery.start_soon(self._tend)
+        nursery.start_soon(self._watch_cancellation)
+        nursery.start_soon(self._trim_cache)
         nursery.start_soon(self.access_times.run)
 
-    async def _tend(self) -> None:
+    async def _trim_cache(self) -> None:
         while True:
-            await trio.sleep(TEND_S)
+            await trio.sleep(CACHE_TRIM_S)
             self.cache.tend()
 
     async def close(self, *, patience_s: float | None = None) -> None:
-        """Commit everything, and say so loudly when that fails. The nursery may then end.
+        """Commit all changes and end the session. The nursery may be cancelled afterwards.
 
-        `patience_s`: for how long to go on while the cluster does not answer; as for any operation
-        unless given. Raises what could not be stored, also when that was shown as done earlier.
-        Raises at once when the nursery given to `start` was cancelled before: nothing can be
-        committed without what runs there.
+        `patience_s` is how long to retry while the cluster does not respond; the default is the
+        operation timeout. Raises if any change could not be stored, including changes acknowledged
+        earlier. Raises immediately if the nursery passed to `start` is already cancelled, because
+        commits need its tasks.
         """
         patience_s = self.limits.patience_s if patience_s is None else patience_s
         error: CfsError | None = None
@@ -181,7 +181,7 @@ class Client:
             raise error
 
     async def _store_all(self, deadline: float) -> CfsError | None:
-        """Commit everything, again while only time is missing; give what stands in the way."""
+        """Commit all changes, retrying transient errors until `deadline`; return any error."""
         while True:
             error: CfsError | None = None
             for store in (self.writeback.flush_all, self.queue.drained):
@@ -189,32 +189,32 @@ class Client:
                     await store(deadline)
                 except CfsError as failed:
                     error = error or failed
-            passing = isinstance(error, Retryable | DeadlineExceeded)
-            if not passing or trio.current_time() >= deadline:
+            transient = isinstance(error, Retryable | DeadlineExceeded)
+            if not transient or trio.current_time() >= deadline:
                 return error
             _LOG.warning("close_waits", bytes=self.buffer.used, error=str(error))
             await trio.sleep(RETRY_S)
 
-    async def _tell_end(self) -> None:
+    async def _watch_cancellation(self) -> None:
         try:
             await trio.sleep_forever()
         finally:
             self._ended.set()
 
     def deadline(self) -> float:
-        """Give the trio time until which an operation that starts now is retried."""
+        """Return the trio deadline for an operation that starts now."""
         return trio.current_time() + self.limits.patience_s
 
     async def commit(self, ino: int) -> None:
-        """Commit a file's dirty bytes, if there are any: what comes next must not precede them."""
+        """Commit a file's dirty data, so that the next operation is ordered after it."""
         file = self.inodes.file(ino)
         if file is not None and file.unclean:
             await self.writeback.flush(file, self.deadline())
 
-    # --- the holder of leases
+    # --- the `Holder` protocol
 
     def held(self, shard: int) -> list[Held]:
-        """See `Holder.held`; the pins of open files among them."""
+        """Return the leases held in a shard, including the pins of open files."""
         modes = {lease.ino: lease.modes for lease in self.cache.held(shard)}
         for file in self.ownership.files:
             if file.opens and file.inode.shard == shard and not file.inode.made:
@@ -223,45 +223,45 @@ class Client:
         return [Held(ino, int(mode)) for ino, mode in modes.items()]
 
     def pinned(self, ino: int) -> bool:
-        """See `Holder.pinned`."""
+        """Return whether the inode is open on this client."""
         file = self.inodes.file(ino)
         return file is not None and file.opens > 0
 
     def lost(self, inos: Iterable[int]) -> None:
-        """See `Holder.lost`."""
+        """Invalidate inodes whose leases were lost, and pin the open ones again."""
         assert self.nursery is not None
         for ino in inos:
             self.cache.forget(ino)
-            self._tell_kernel(ino)
+            self._invalidate_kernel(ino)
             if self.pinned(ino):
                 self.nursery.start_soon(self._pin_again, ino)
 
     def expired(self, shard: int) -> None:
-        """See `Holder.expired`."""
+        """Drop the cached state, pins and locks of a shard whose session expired."""
         for inode in self.cache.forget_shard(shard):
-            self._tell_kernel(inode.ino)
+            self._invalidate_kernel(inode.ino)
         for file in self.ownership.files:
             if file.inode.shard == shard:
                 file.pinned = False
         self.locks.expired(shard)
-        for tell in self.on_expired:
-            tell(shard)
+        for callback in self.on_expired:
+            callback(shard)
 
     def touched(self, op: Any) -> Touched:
-        """See `Touching.touched`."""
+        """Return the directory entries and inodes that an operation changes."""
         return self.cache.touched(op)
 
     async def begins(self, inos: Sequence[int]) -> None:
-        """See `Touching.begins`."""
+        """Drop the kernel's cached attributes of inodes that are about to change."""
         await self.kernel.drop_attributes(inos)
 
     def abandoned(self, op: Any) -> None:
-        """See `Holder.abandoned`."""
+        """Invalidate the cached state that an operation with an unprocessed reply changed."""
         for ino in self.cache.unlearn(op):
-            self._tell_kernel(ino)
+            self._invalidate_kernel(ino)
 
     async def reopened(self, shard: int) -> None:
-        """See `Holder.reopened`."""
+        """Pin a shard's open files again after its expired session was reopened."""
         for file in list(self.ownership.files):
             if file.opens and file.inode.shard == shard:
                 await self._pin_again(file.ino)
@@ -273,7 +273,7 @@ class Client:
             _LOG.warning("pin_lost", ino=ino, error=str(error))
 
     async def pin(self, ino: int, deadline: float) -> None:
-        """Ask for the OPEN pin of an inode, until it is sure to be held. Raises ENOENT."""
+        """Request an inode's OPEN pin until the grant is certain. Raises ENOENT."""
         shard = self.inodes[ino].shard
         while True:
             with self.fences.request() as token:
@@ -287,7 +287,7 @@ class Client:
             await trio.sleep(0.01)
 
     def pinned_now(self, ino: int) -> None:
-        """Note that the OPEN pin is held; give it back at once if nobody has it open any more."""
+        """Record a granted OPEN pin, or release it if the file is no longer open."""
         self.session.keep(ino, Lease.OPEN)
         file = self.inodes.file(ino)
         if file is not None and file.opens:
@@ -295,7 +295,7 @@ class Client:
         else:
             self.session.drop_pin(ino)
 
-    async def _let_go(self, inos: Iterable[int]) -> None:
+    async def _prepare_release(self, inos: Iterable[int]) -> None:
         closed = []
         async with trio.open_nursery() as nursery:
             for ino in inos:
@@ -308,5 +308,5 @@ class Client:
                     nursery.start_soon(self.locks.settle, ino, self.deadline())
             await self.kernel.let_go(closed)
 
-    def _tell_kernel(self, ino: int) -> None:
+    def _invalidate_kernel(self, ino: int) -> None:
         try_start(self.nursery, self.kernel.invalidate, ino)

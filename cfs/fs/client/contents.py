@@ -1,7 +1,7 @@
-"""Opening files, writing them, closing them; files without a name.
+"""Client operations that open, write, sync and close files, including unnamed files.
 
-A write goes to the buffer and returns: under the WRITE lease, within the client's bound on dirty
-bytes, and only while the cluster is known to have room.
+A write is buffered and returns immediately. It requires the WRITE lease, space under the client's
+dirty-data limit, and known free space in the cluster.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from cfs.fs.client.reader import Reader
 from cfs.fs.client.retention import Protections
 from cfs.net.tasks import try_start
 
-WAY_PAUSE_S = 0.02
-WAY_PAUSE_S_MAX = 0.3
-"""Before a lease is taken again that went before the write had its room: longer each time."""
+BACKOFF_S = 0.02
+BACKOFF_S_MAX = 0.3
+"""Maximum backoff before reacquiring a lease that was recalled before the write could start."""
 EARLIER_PAGES_S = 5.0
-"""How long pages of an append-only file wait for earlier ones that they have overtaken."""
+"""How long out-of-order pages of an append-only file wait for the preceding pages."""
 _APPEND = os.O_APPEND
 SYNCED = os.O_SYNC | os.O_DSYNC
 
@@ -61,13 +61,13 @@ class Contents:
     async def open(
         self, ino: int, flags: int, *, caller: Caller | None = None, drop_ids: bool = False
     ) -> int:
-        """Open a file; give a handle. Honours O_TRUNC, O_APPEND, O_SYNC.
+        """Open a file and return a handle. Honours O_TRUNC, O_APPEND and O_SYNC.
 
-        With `drop_ids` O_TRUNC takes set-id bits away. Raises ENOENT, EISDIR, EACCES, EPERM,
+        With `drop_ids`, O_TRUNC clears the set-id bits. Raises ENOENT, EISDIR, EACCES, EPERM,
         EROFS.
         """
         if ino >= PAST:
-            return await self._open_past(ino, flags, caller)
+            return await self._open_in_snapshot(ino, flags, caller)
         fh = self.try_open(ino, flags, caller=caller)
         if fh is not None:
             return fh
@@ -95,7 +95,7 @@ class Contents:
         return self.handles.open(file, flags)
 
     def try_open(self, ino: int, flags: int, *, caller: Caller | None = None) -> int | None:
-        """See `open`. Raises EISDIR, EACCES."""
+        """Non-blocking form of `open`. Raises EISDIR, EACCES."""
         client = self.client
         attr = client.cache.attr(ino)
         if attr is None:
@@ -135,7 +135,7 @@ class Contents:
 
         try_start(client.nursery, release)
 
-    async def _open_past(self, ino: int, flags: int, caller: Caller | None) -> int:
+    async def _open_in_snapshot(self, ino: int, flags: int, caller: Caller | None) -> int:
         access.check(await self._names.getattr(ino), caller, access.wanted(flags))
         if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
             raise FsError(errno.EROFS)
@@ -145,7 +145,7 @@ class Contents:
         self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr]:  # fmt: skip
-        """Make a regular file and open it; without O_EXCL one that is there is opened instead."""
+        """Create and open a regular file; without O_EXCL, open an existing file instead."""
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         while True:
             try:
@@ -169,17 +169,17 @@ class Contents:
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise
-                continue  # it went between the two: make it after all
+                continue  # removed between create and open: create it again
             return handle, await self._names.getattr(attr.ino)
 
     def try_create_file(
         self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr] | None:  # fmt: skip
-        """See `create_file`; None too when the name is there."""
+        """Non-blocking form of `create_file`; also returns None if the name exists."""
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         try:
-            made = self.client.local.try_create(
+            attr = self.client.local.try_create(
                 meta.Create(
                     parent=parent, name=name, mode=mode, uid=uid, gid=gid, umask=umask,
                     caller=caller,
@@ -189,18 +189,19 @@ class Contents:
             if error.errno != errno.EEXIST:
                 raise
             return None
-        if made is None:
+        if attr is None:
             return None
-        file = self._names.made(made, opened=True)
-        return self.handles.open(file, flags & ~os.O_TRUNC), made
+        file = self._names.made(attr, opened=True)
+        return self.handles.open(file, flags & ~os.O_TRUNC), attr
 
     async def create_unnamed(
         self, parent: int, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr]:  # fmt: skip
-        """Make and open a file without a name, as O_TMPFILE does; `link` may name it.
+        """Create and open an unnamed file, like O_TMPFILE; `link` can name it later.
 
-        With O_EXCL it never gets one. It goes with its last handle. Raises ENOENT, ENOTDIR.
+        With O_EXCL it cannot be linked. An unnamed file is deleted when its last handle is closed.
+        Raises ENOENT, ENOTDIR.
         """
         refuse(parent)
         client = self.client
@@ -211,7 +212,7 @@ class Contents:
             lease=int(lease), linkable=not flags & os.O_EXCL, umask=umask, caller=caller,
         )  # fmt: skip
         with client.fences.request() as token:
-            with trio.CancelScope(shield=True):  # else nobody would know what to give back
+            with trio.CancelScope(shield=True):  # cancellation would leak the leases
                 _, result = await client.session.mutate(shard, op, deadline=client.deadline())
             attr = result.attrs[0]
             inode = client.cache.learn_attr(attr, lease, token)
@@ -232,9 +233,9 @@ class Contents:
         return self.handles.open(file, flags & ~os.O_TRUNC), attr
 
     async def release(self, fh: int) -> None:
-        """Close a handle and release what was locked through it: flocks, OFD locks.
+        """Close a handle and release its flocks and OFD locks.
 
-        Dirty bytes follow within the flush timer; fsync first to be sure.
+        Dirty data is left to the flush timer; call `fsync` first for durability.
         """
         if self.try_release(fh):
             return
@@ -245,7 +246,7 @@ class Contents:
             self._locks.closed(file)
 
     def try_release(self, fh: int) -> bool | None:
-        """See `release`: True when it is closed."""
+        """Non-blocking form of `release`; returns True if the handle was closed."""
         file = self.handles.handle(fh).file
         if self._locks.holds_locks(file.ino) and not self.client.locks.alone(file.ino):
             return None
@@ -254,12 +255,12 @@ class Contents:
         self._locks.closed(file)
         return True
 
-    # --- what is stored
+    # --- flushing and syncing
 
     async def flush(self, fh: int, owner: int | None = None) -> None:
-        """Release the POSIX locks of `owner`; report, at close(2), bytes that were lost.
+        """Handle close(2): release the POSIX locks of `owner` and report lost data.
 
-        Does not wait for those on their way.
+        Does not wait for dirty data to be committed.
         """
         handle = self.handles.handle(fh)
         if owner is not None:
@@ -267,7 +268,7 @@ class Contents:
         handle.report()
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
-        """See `flush`: True when there is nothing to report and nothing to unlock. Raises EIO."""
+        """Non-blocking form of `flush`; returns True on success. Raises EIO."""
         handle = self.handles.handle(fh)
         if owner is not None and not self._locks.drop_locks(handle.file.ino, owner):
             return None
@@ -276,7 +277,7 @@ class Contents:
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
         """Make everything written to the file durable. Raises EIO once after a loss, ENOSPC."""
-        del datasync  # attributes go with the data
+        del datasync  # attributes are committed with the data
         client = self.client
         handle = self.handles.handle(fh)
         if handle.file.unclean:
@@ -289,7 +290,7 @@ class Contents:
         handle.report()
 
     def try_fsync(self, fh: int) -> bool | None:
-        """See `fsync`: True when nothing is to be committed. Raises EIO."""
+        """Non-blocking form of `fsync`; returns True if nothing is uncommitted. Raises EIO."""
         handle = self.handles.handle(fh)
         if handle.file.unclean or handle.file.inode.pending is not None:
             return None
@@ -297,23 +298,22 @@ class Contents:
         return True
 
     async def sync(self) -> None:
-        """Make everything done so far durable."""
+        """Make all of this client's data and metadata changes durable."""
         await self.client.writeback.flush_all(self.client.deadline())
         await self.sync_names()
 
     async def sync_names(self) -> None:
-        """Make all changes of names and attributes durable; dirty bytes keep their pace."""
+        """Make all namespace and attribute changes durable, without flushing dirty data."""
         await self.client.queue.drained(self.client.deadline())
 
     # --- writing
 
     async def write(self, fh: int, offset: int, data: bytes | Kept, *, placed: bool = False) -> int:
-        """Buffer bytes; give their count. O_APPEND ignores `offset`, unless they are `placed`.
+        """Buffer a write and return the number of bytes accepted.
 
-        Placed are those of a page that a program changed through a map: the kernel writes them
-        back through any open file.
-
-        Raises ENOSPC, EDQUOT, EFBIG, EPERM, EIO.
+        O_APPEND ignores `offset` unless `placed` is set. `placed` marks pages modified through
+        mmap, which the kernel may write back through any open handle. Raises ENOSPC, EDQUOT, EFBIG,
+        EPERM, EIO.
         """
         handle = self.handles.handle(fh)
         at = None if handle.flags & _APPEND and not placed else offset
@@ -336,7 +336,7 @@ class Contents:
         pages = bytes(data.view if isinstance(data, Kept) else data)
         with trio.move_on_after(EARLIER_PAGES_S):
             while file.size < offset:  # noqa: ASYNC110 - rare, and nothing signals a new size
-                await trio.sleep(WAY_PAUSE_S)
+                await trio.sleep(BACKOFF_S)
         existing = await self._reader.read_to_end(fh, offset, len(pages))
         file.check_write(appends=pages.startswith(existing))
         at, new = offset + len(existing), pages[len(existing) :]
@@ -350,9 +350,9 @@ class Contents:
         self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
-        """See `write`; `data` may be a view. Raises EBADF, EFBIG, EIO.
+        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO.
 
-        It is copied, unless it is what landed in `landing`, which may keep it.
+        The data is copied, unless it was received into `landing` and can stay there.
         """
         handle = self.handles.handle(fh)
         if handle.flags & SYNCED:
@@ -364,7 +364,7 @@ class Contents:
         self, handle: Handle, at: int | None, data: Any, landing: Landing | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
-        """Buffer bytes if they may be written now; `at` None: at the end."""
+        """Buffer a write if that needs no waiting; `at=None` appends."""
         file = handle.file
         count = len(data)
         if not handle.writes:
@@ -375,14 +375,14 @@ class Contents:
             return 0
         if not self.may_write(file, at, count):
             return None
-        # nothing waits from here on: the lease that was checked is the one written under
+        # No await from here on, so the write happens under the lease just checked.
         offset = file.size if at is None else at
         if file.protection is not None:
             if placed:
                 return None
             file.check_write(appends=offset >= file.size)
         if offset + count > SIZE_MAX:
-            count = room_at(offset)
+            count = bytes_left_at(offset)
             data = data.first(count) if isinstance(data, Kept) else data[:count]
         client = self.client
         if landing is not None:
@@ -391,7 +391,7 @@ class Contents:
         return count
 
     def may_write(self, file: File, at: int | None, count: int) -> bool:
-        """Tell whether bytes may be buffered now; `at` None: at the end."""
+        """Return whether a write can be buffered without waiting; `at=None` appends."""
         client = self.client
         return (
             file.inode.writable
@@ -403,10 +403,10 @@ class Contents:
         )
 
     async def make_way(self, file: File, at: int | None, count: int) -> None:
-        """Return once bytes may be buffered, at this moment."""
+        """Wait for the lease, buffer memory, quota and free space that a write needs."""
         client = self.client
         deadline = client.deadline()
-        taken = 0
+        acquisitions = 0
         while not self.may_write(file, at, count):
             if trio.current_time() >= deadline:
                 raise FsError(errno.ETIMEDOUT)
@@ -415,10 +415,10 @@ class Contents:
             elif client.session.is_full(file.inode.shard):
                 client.session.check_space(file.inode.shard)
             elif not file.inode.writable:
-                if taken:  # another writer took it before room was charged: let that one finish
-                    await trio.sleep(min(WAY_PAUSE_S_MAX, WAY_PAUSE_S * 2**taken))
+                if acquisitions:  # another writer recalled the lease first: let it finish
+                    await trio.sleep(min(BACKOFF_S_MAX, BACKOFF_S * 2**acquisitions))
                 await client.ownership.acquire(file, deadline)
-                taken += 1
+                acquisitions += 1
             elif not client.buffer.admits(count, file):
                 with trio.move_on_at(deadline):
                     await client.buffer.wait()
@@ -436,12 +436,12 @@ def _check_open(attr: Attr, flags: int, caller: Caller | None) -> None:
 
 
 def _end(file: File, at: int | None, count: int) -> int:
-    """Give where a write ends."""
+    """Return the end offset of a write."""
     return min((file.size if at is None else at) + count, SIZE_MAX)
 
 
-def room_at(offset: int) -> int:
-    """Give how many bytes fit before the largest size of a file. Raises EFBIG when none."""
+def bytes_left_at(offset: int) -> int:
+    """Return the bytes between `offset` and the maximum file size. Raises EFBIG if none."""
     if offset >= SIZE_MAX:
         raise FsError(errno.EFBIG)
     return SIZE_MAX - offset

@@ -1,7 +1,7 @@
-"""Attributes and one extended attribute of many files at once: what a listing of objects shows.
+"""Fetches the attributes and one xattr of many files at once, for S3 object listings.
 
-Asked file by file that takes a round trip each. What the cache knows is not asked for; what the
-shard could not tell at once is asked for by itself.
+This avoids one round trip per file. Cached files are not requested. Files that the shard omits from
+the batch reply are fetched individually.
 """
 
 from __future__ import annotations
@@ -19,55 +19,55 @@ from cfs.fs.client.files import Files
 from cfs.net.tasks import run_all
 
 FILES_MAX = 256
-"""Asked for in one request."""
+"""Maximum number of files in one request."""
 AT_ONCE = 64
 
 
 class Described(NamedTuple):
-    """What is known of a file."""
+    """A file's attributes and the value of one extended attribute."""
 
     attr: Attr
     value: bytes | None
-    """None: it has no such attribute."""
+    """The xattr's value, or None if the file does not have it."""
 
 
 async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, Described]:
-    """Give attributes and the extended attribute `name` of files; those that are gone lack."""
-    found: dict[int, Described] = {}
-    asked: defaultdict[int, list[int]] = defaultdict(list)
-    alone: list[int] = []
+    """Return the attributes and the xattr `name` of each file; deleted files are omitted."""
+    results: dict[int, Described] = {}
+    by_shard: defaultdict[int, list[int]] = defaultdict(list)
+    singles: list[int] = []
     for ino in inos:
-        if _is_here(files, ino, name):
-            alone.append(ino)
+        if _is_local(files, ino, name):
+            singles.append(ino)
         else:
-            asked[shard_of(Ino(ino))].append(ino)
+            by_shard[shard_of(Ino(ino))].append(ino)
 
-    async def ask(request: tuple[int, list[int]]) -> None:
+    async def fetch_batch(request: tuple[int, list[int]]) -> None:
         shard, wanted = request
-        told = await _ask(files, shard, wanted, name)
-        found.update(told)
-        alone.extend(ino for ino in wanted if ino not in told)
+        batch = await _fetch(files, shard, wanted, name)
+        results.update(batch)
+        singles.extend(ino for ino in wanted if ino not in batch)
 
-    async def ask_alone(ino: int) -> None:
+    async def fetch_single(ino: int) -> None:
         try:
             attr = await files.getattr(ino)
-            found[ino] = Described(attr, await files.find_xattr(ino, name))
+            results[ino] = Described(attr, await files.find_xattr(ino, name))
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
 
     requests = [
         (shard, wanted[at : at + FILES_MAX])
-        for shard, wanted in asked.items()
+        for shard, wanted in by_shard.items()
         for at in range(0, len(wanted), FILES_MAX)
     ]
-    await run_all(ask, requests, at_once=AT_ONCE)
-    await run_all(ask_alone, alone, at_once=AT_ONCE)
-    return found
+    await run_all(fetch_batch, requests, at_once=AT_ONCE)
+    await run_all(fetch_single, singles, at_once=AT_ONCE)
+    return results
 
 
-def _is_here(files: Files, ino: int, name: bytes) -> bool:
-    """Tell whether this client knows best what a file is, or knows all that is wanted."""
+def _is_local(files: Files, ino: int, name: bytes) -> bool:
+    """Return whether a file has local state, or its attributes and xattr are cached."""
     client = files.client
     inode = client.inodes.get(ino)
     if inode is None:
@@ -79,9 +79,9 @@ def _is_here(files: Files, ino: int, name: bytes) -> bool:
     return name not in inode.xattr_names or name in inode.xattrs
 
 
-async def _ask(files: Files, shard: int, inos: list[int], name: bytes) -> dict[int, Described]:
+async def _fetch(files: Files, shard: int, inos: list[int], name: bytes) -> dict[int, Described]:
     client = files.client
-    found: dict[int, Described] = {}
+    results: dict[int, Described] = {}
     with client.fences.request() as token:
         request = Layouts(
             shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name
@@ -92,5 +92,5 @@ async def _ask(files: Files, shard: int, inos: list[int], name: bytes) -> dict[i
         for layout, value in zip(reply.layouts, reply.xattrs or (), strict=False):
             client.cache.learn_attr(layout.attr, layout.lease & Lease.READ, token)
             if not files.outdated(layout.attr):
-                found[layout.attr.ino] = Described(files.view(layout.attr), value)
-    return found
+                results[layout.attr.ino] = Described(files.view(layout.attr), value)
+    return results

@@ -1,7 +1,7 @@
-"""Listing directories: from the cache where it is whole, else page by page from the shard.
+"""Lists directories: from the cache if complete there, otherwise in pages from the shard.
 
-A page brings attributes and leases with the entries. A directory that was listed from the start
-to the end under one continuous lease on it is complete in the cache from then on.
+A page carries the entries' attributes and leases. A directory that was listed from start to end
+under one continuous lease is complete in the cache from then on.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ class Directories:
         self._handles = handles
         self._directories = handles.directories
         self._snapshots = snapshots
-        self._listing_ahead = ListingAhead(client)
+        self._prefetcher = ListingAhead(client)
 
     async def opendir(self, ino: int, *, caller: Caller | None = None) -> int:
-        """Open a directory; give a handle. Raises ENOTDIR, EACCES."""
+        """Open a directory and return a handle. Raises ENOTDIR, EACCES."""
         return self._open(ino, await self._names.getattr(ino), caller)
 
     def try_opendir(self, ino: int, *, caller: Caller | None = None) -> int | None:
-        """See `opendir`. Raises ENOTDIR, EACCES."""
+        """Non-blocking form of `opendir`. Raises ENOTDIR, EACCES."""
         attr = self.client.cache.attr(ino)
         return None if attr is None else self._open(ino, attr, caller)
 
@@ -60,7 +60,7 @@ class Directories:
         if not stat.S_ISDIR(attr.mode):
             raise FsError(errno.ENOTDIR)
         access.check(attr, caller, access.READ)
-        self._listing_ahead.opened(ino)
+        self._prefetcher.opened(ino)
         return self._handles.open_directory(ino)
 
     async def releasedir(self, handle: int) -> None:
@@ -68,7 +68,7 @@ class Directories:
         self.try_releasedir(handle)
 
     def try_releasedir(self, handle: int) -> bool:
-        """See `releasedir`: it never waits."""
+        """Non-blocking form of `releasedir`; always succeeds."""
         self._directories.pop(handle, None)
         return True
 
@@ -84,18 +84,18 @@ class Directories:
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
     ) -> list[Listed]:
-        """List up to `limit` entries after `cookie` (0: from the start); empty at the end.
+        """List up to `limit` entries after `cookie` (0 for the start); empty at the end.
 
-        `plain`: attributes may be missing; it costs a quarter.
+        With `plain`, attributes may be omitted, which cuts the cost to a quarter.
         """
         listed = await self._read(handle, cookie, limit, plain=plain)
-        shown = self._shown(listed)
-        if listed and not shown:  # an empty page would end the listing
+        visible = self._visible(listed)
+        if listed and not visible:  # an empty page would end the listing
             return await self._read(handle, listed[-1].cookie, limit, plain=plain)
-        return shown
+        return visible
 
-    def _shown(self, entries: list[_Entry]) -> list[_Entry]:
-        """Leave the annex out, unless this client is privileged."""
+    def _visible(self, entries: list[_Entry]) -> list[_Entry]:
+        """Filter out the hidden annex directory, unless this client is privileged."""
         if self._names.annexes.privileged:
             return entries
         return [entry for entry in entries if entry.name != ANNEX]
@@ -116,32 +116,36 @@ class Directories:
     def try_readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES
     ) -> list[Listed] | None:
-        """See `readdir`."""
+        """Non-blocking form of `readdir`."""
         ino = self._directories[handle].ino
         listed = self._list_cached(ino, cookie, limit)
         if listed is None:
             return None
         self._names.touch(ino)
-        shown = self._shown(listed)
-        return self.try_readdir(handle, listed[-1].cookie, limit) if listed and not shown else shown
+        visible = self._visible(listed)
+        return (
+            self.try_readdir(handle, listed[-1].cookie, limit)
+            if listed and not visible
+            else visible
+        )
 
     def try_names(self, ino: int) -> list[Name] | None:
-        """Give all entries of a directory in cookie order, without attributes; leave it alone."""
+        """Return a fully cached directory's entries in cookie order; do not modify the list."""
         names = self.client.cache.listing(ino)
         if names is None:
             return None
         self._names.touch(ino)
-        return self._shown(names) if ANNEX in self.client.inodes[ino].entries else names
+        return self._visible(names) if ANNEX in self.client.inodes[ino].entries else names
 
     def fresh(self, listed: Listed) -> Attr | None:
-        """Give the newest attributes known of a listed entry; None when it has gone."""
+        """Return the newest known attributes of a listed entry, or None if it was deleted."""
         attr = self.client.cache.attr(listed.ino) or listed.attr
         return attr if attr is None else self._names.view(attr)
 
     async def pages(
         self, ino: int, *, plain: bool = False, caller: Caller | None = None
     ) -> AsyncGenerator[list[Listed], None]:
-        """Give all entries of a directory, page by page; to be read to the end, or closed.
+        """Yield a directory's entries in pages; exhaust or close the generator.
 
         `plain`: see `readdir`. Raises ENOTDIR, EACCES.
         """
@@ -198,7 +202,7 @@ class Directories:
                 if entry.attr is not None:
                     self._names.learn(entry.attr, modes, token)
                     self._names.found_in(ino, entry.ino)
-            self._follow(directory, cookie, reply, leased=leased, token=token)
+            self._track_progress(directory, cookie, reply, leased=leased, token=token)
         page = [
             Listed(
                 e.name, e.ino, e.kind, e.cookie,
@@ -208,11 +212,11 @@ class Directories:
         ]  # fmt: skip
         return page if plain else await self._with_attributes(page)
 
-    def _follow(
+    def _track_progress(
         self, directory: Directory, cookie: int, reply: meta.ReadDirReply, *, leased: bool,
         token: int,
     ) -> None:  # fmt: skip
-        """Keep track of how far a listing went under one lease; note when it is whole."""
+        """Track a listing's progress under one lease, and mark the cache complete at the end."""
         inode = self.client.inodes.get(directory.ino)
         if inode is None or not leased:
             directory.epoch = -1
@@ -227,13 +231,13 @@ class Directories:
             self.client.cache.complete(directory.ino, token)
 
     async def _with_attributes(self, page: list[Listed]) -> list[Listed]:
-        """Ask other shards for the attributes of their inodes; drop those that went meanwhile."""
+        """Fetch the attributes missing from a page; deleted inodes are left with None."""
         if all(listed.attr is not None for listed in page):
             return page
         out = list(page)
         failed: list[CfsError] = []
 
-        async def ask(index: int) -> None:
+        async def fetch(index: int) -> None:
             try:
                 attr = await self._names.getattr(page[index].ino)
             except CfsError as error:
@@ -245,7 +249,7 @@ class Directories:
         async with open_tasks() as nursery:
             for index, listed in enumerate(page):
                 if listed.attr is None:
-                    nursery.start_soon(ask, index)
+                    nursery.start_soon(fetch, index)
         if failed:
             raise failed[0]
         return out

@@ -1,4 +1,4 @@
-"""The files and directories that are open here, by the numbers that gateways know them by."""
+"""The table of open files and directories, indexed by handle number."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ class Handle(msgspec.Struct):
 
     @property
     def writes(self) -> bool:
-        """Tell whether it was opened for writing."""
+        """Whether the file was opened for writing."""
         return self.flags & os.O_ACCMODE != os.O_RDONLY
 
     def report(self) -> None:
-        """Raise EIO once per open file and loss of its bytes."""
+        """Raise EIO if the file has lost data that this handle has not yet reported."""
         if self.errors_seen != self.file.error_count:
             self.errors_seen = self.file.error_count
             raise FsError(errno.EIO, str(self.file.error))
 
 
 class Directory(msgspec.Struct):
-    """An open directory: how far it was listed under one lease."""
+    """An open directory, and how far it has been listed under one lease."""
 
     ino: int
     epoch: int = -1
@@ -39,7 +39,7 @@ class Directory(msgspec.Struct):
 
 
 class Handles:
-    """Everything that is open."""
+    """All open file and directory handles of a client."""
 
     def __init__(self) -> None:
         self.files: dict[int, Handle] = {}
@@ -47,26 +47,26 @@ class Handles:
         self.next = 1
 
     def handle(self, fh: int) -> Handle:
-        """Give an open file by its handle. Raises EBADF."""
+        """Return the open file for a handle number. Raises EBADF."""
         try:
             return self.files[fh]
         except KeyError:
             raise FsError(errno.EBADF) from None
 
     def open(self, file: File, flags: int) -> int:
-        """Enter an open file, whose state counts it already; give its handle."""
+        """Allocate a handle for a file; the caller has already incremented `file.opens`."""
         fh = self.next
         self.next = fh + 1
         self.files[fh] = Handle(file=file, flags=flags, errors_seen=file.error_count)
         return fh
 
     def open_directory(self, ino: int) -> int:
-        """Enter an open directory; give its handle."""
+        """Allocate a handle for a directory."""
         fh = self.next
         self.next = fh + 1
         self.directories[fh] = Directory(ino)
         return fh
 
     def is_written(self, ino: int) -> bool:
-        """Tell whether a file is open for writing here."""
+        """Return whether a file is open for writing on this client."""
         return any(handle.writes and handle.file.ino == ino for handle in self.files.values())

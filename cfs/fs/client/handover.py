@@ -1,13 +1,13 @@
-"""Handing a client's session on to another process, open files and locks included.
+"""Hands a client's session, open files and locks over to another process.
 
-What the new process must have of the old one is small, because everything else is the cluster's or
-can be learnt again: the session with its numbering in every shard, which files and directories are
-open, and what each owner has locked. Before, everything written is committed and every open file
-pinned, so a file without a name stays. Leases that the shards still count for the session are
-recalled from the new process, which has nothing under them, when somebody wants them.
+The transferred state is small, because everything else is stored in the cluster or can be fetched
+again. It consists of the session with its sequence numbers in each shard, the open files and
+directories, and each owner's locks. All dirty data is committed first and every open file is
+pinned, so unlinked files survive. Leases that the shards still record for the session are recalled
+on demand from the new process, which caches nothing under them.
 
-Until the new process has said that it goes on (`Handed` was taken in), the old one can: nothing is
-numbered while a session is held.
+The old process can resume until the new one confirms the handover, because a suspended session
+assigns no sequence numbers. The structs here are a wire format between releases.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from cfs.fs.client.numbers import PAST
 from cfs.fs.client.past import PastFile
 from cfs.fs.client.shards.session import GOODBYE_S
 
-QUIET_S = 0.01
-"""Between looks for operations whose answer is not here yet."""
+POLL_S = 0.01
+"""Poll interval while waiting for in-flight operations to complete."""
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True):
-    """An open file; `error`: errno of a loss that it has not reported."""
+    """An open file in a handover; `error` is the errno of an unreported data loss."""
 
     fh: int
     ino: int
@@ -42,7 +42,7 @@ class Opened(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Locked(msgspec.Struct, frozen=True, array_like=True):
-    """What one owner has locked of one file; see `inode.Owned`."""
+    """One owner's locks on one file in a handover."""
 
     ino: int
     flock: bool
@@ -53,23 +53,23 @@ class Locked(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Handed(msgspec.Struct, frozen=True, array_like=True):
-    """A client between two processes."""
+    """The client state that the old process passes to the new one."""
 
     session: int
     numbering: dict[int, int]
-    """By shard, the next number."""
+    """The next sequence number in each shard."""
     files: tuple[Opened, ...]
     directories: tuple[tuple[int, int], ...]
-    """Handle and inode."""
+    """Open directories as (handle, inode) pairs."""
     locks: tuple[Locked, ...]
     next_handle: int
     next_ticket: int
     losses: tuple[int, ...] = ()
-    """See `Ownership.losses`."""
+    """Inodes whose acknowledged changes were lost; see `Ownership.losses`."""
 
 
 class Handover:
-    """Giving a session away, and taking one."""
+    """Exports a session to another process, or imports one."""
 
     def __init__(self, client: Client, handles: Handles, locks: Locking) -> None:
         self.client = client
@@ -77,10 +77,10 @@ class Handover:
         self._locks = locks
 
     async def hand_over(self, deadline: float) -> Handed:
-        """Commit everything, hold the session, and give what another process needs to go on.
+        """Commit all changes, suspend the session, and return the state for the new process.
 
-        Nobody may use this client meanwhile, nor afterwards, except `keep_on`. Raises what could
-        not be committed; the client goes on then.
+        The client must not be used during or after this call, except for `keep_on`. If a commit
+        fails, the error is raised and the client resumes.
         """
         client = self.client
         try:
@@ -93,8 +93,10 @@ class Handover:
                     await client.pin(file.ino, deadline)
             while not client.session.hold():
                 if trio.current_time() > deadline:
-                    raise DeadlineExceeded("the cluster does not answer all operations")
-                await trio.sleep(QUIET_S)
+                    raise DeadlineExceeded(
+                        "timed out waiting for the cluster to complete in-flight operations"
+                    )
+                await trio.sleep(POLL_S)
         except CfsError:
             self.keep_on()
             raise
@@ -104,9 +106,9 @@ class Handover:
             files=tuple(_opened_file(fh, h) for fh, h in self._handles.files.items()),
             directories=tuple((fh, d.ino) for fh, d in self._handles.directories.items()),
             locks=tuple(
-                Locked(ino, flock, owner, own.ranges, tuple(own.fhs), own.unsure)
+                Locked(ino, flock, owner, locks.ranges, tuple(locks.fhs), locks.unsure)
                 for ino in client.locks.locked()
-                for (flock, owner), own in client.locks.of(ino).items()
+                for (flock, owner), locks in client.locks.of(ino).items()
             ),
             next_handle=self._handles.next,
             next_ticket=next(self._locks.tickets),
@@ -114,11 +116,11 @@ class Handover:
         )
 
     def keep_on(self) -> None:
-        """Take the session up again: nobody took it over."""
+        """Resume the session after an aborted handover."""
         self.client.session.go_on()
 
     def take_over(self, handed: Handed) -> None:
-        """Go on where another process stopped; before anything else is done with this client."""
+        """Import another process's state; call this before any other operation."""
         client, handles = self.client, self._handles
         client.session.adopt(handed.numbering)
         handles.next = handed.next_handle
@@ -135,10 +137,10 @@ class Handover:
         for fh, ino in handed.directories:
             handles.directories[fh] = Directory(ino)
         for locked in handed.locks:
-            own = client.locks.enter(locked.ino, (locked.flock, locked.owner))
-            own.ranges = own.told = locked.ranges
-            own.fhs = set(locked.fhs)
-            own.unsure = locked.unsure
+            locks = client.locks.enter(locked.ino, (locked.flock, locked.owner))
+            locks.ranges = locks.told = locked.ranges
+            locks.fhs = set(locked.fhs)
+            locks.unsure = locked.unsure
 
     def _file_of(self, opened: Opened) -> File:
         if opened.ino >= PAST:
@@ -147,7 +149,7 @@ class Handover:
         file.opens += 1
         file.pinned = True
         if opened.error and file.error is None:
-            file.fail(FsError(opened.error, "lost before the daemon was replaced"))
+            file.fail(FsError(opened.error, "data was lost before the daemon was replaced"))
         return file
 
 

@@ -1,12 +1,12 @@
-"""Memory that large writes land in, so that none of them is copied on its way to storage.
+"""The receive buffer that lets large writes reach storage without being copied.
 
-A gateway reads requests straight into `room`. Whoever keeps what landed there says so; the next
-request lands behind it. So writes that follow one another lie side by side, and a stream is cut
-into chunks where the kernel put it.
+A gateway reads each request directly into `room`. If the write path retains the data (`keep`), the
+next request is received directly after it. Consecutive writes are thus contiguous in memory, and a
+stream is chunked where the kernel put it.
 
-Bound: `bytes_max` in slabs; a slab lives as long as any byte that was kept of it. Beyond it nothing
-is kept, and the writer copies. A slab that nobody has a view of any more is used again: new memory
-costs more than a copy. `trim` gives the idle ones up.
+Slabs total at most `bytes_max`, and a slab lives as long as any slice of it. Beyond the limit
+nothing is retained and the writer copies. Unreferenced slabs are reused, because fresh memory costs
+more than a copy. `trim` frees idle slabs.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from dataclasses import dataclass
 
 SLAB_BYTES = 8 << 20
 KEPT_BYTES_MIN = 64 << 10
-"""Less is copied: that is cheap, and a few small pieces must not hold whole slabs."""
+"""Writes below this size are copied: that is cheap, and they must not pin whole slabs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """Bytes `[start, stop)` of a slab: the keeper's own."""
+    """Bytes `[start, stop)` of a receive slab, owned by the holder of this object."""
 
     slab: memoryview
     start: int
@@ -31,17 +31,17 @@ class Kept:
         return self.stop - self.start
 
     def first(self, count: int) -> Kept:
-        """Give the first `count` of the bytes."""
+        """Return the first `count` bytes of the slice."""
         return Kept(self.slab, self.start, self.start + count)
 
     @property
     def view(self) -> memoryview:
-        """The bytes."""
+        """The slice as a memoryview."""
         return self.slab[self.start : self.stop]
 
 
 class Landing:
-    """The slabs of one client. `room` is where the next request may land; all of it is free."""
+    """A client's receive slabs; `room` is the free area for the next request."""
 
     def __init__(self, *, room_bytes: int, bytes_max: int) -> None:
         assert room_bytes <= SLAB_BYTES
@@ -54,16 +54,16 @@ class Landing:
         self.room = self._slab[:room_bytes]
 
     def keep(self, count: int) -> Kept | None:
-        """Give the first `count` bytes of the room away; None: they must be copied."""
+        """Take ownership of the first `count` received bytes; None if they must be copied."""
         if count < KEPT_BYTES_MIN:
             return None
         slab, start = self._slab, self._at
         stop = start + count
         if stop + self._room_bytes > SLAB_BYTES:
-            following = self._following()
-            if following is None:
+            next_slab = self._next_slab()
+            if next_slab is None:
                 return None
-            self._slab = following
+            self._slab = next_slab
             self._at = 0
         else:
             self._at = stop
@@ -71,12 +71,12 @@ class Landing:
         return Kept(slab, start, stop)
 
     def trim(self) -> None:
-        """Give up the slabs that nobody uses."""
+        """Free the unreferenced slabs."""
         for index in range(len(self._slabs) - 1, -1, -1):
             if self._count(index) == self._idle_count:
                 del self._slabs[index]
 
-    def _following(self) -> memoryview | None:
+    def _next_slab(self) -> memoryview | None:
         for index in range(len(self._slabs)):
             if self._count(index) == self._idle_count:
                 return memoryview(self._slabs[index])

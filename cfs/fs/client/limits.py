@@ -1,4 +1,4 @@
-"""Every bound of the client, in one place, with its reason."""
+"""All limits of the client, each with its reason."""
 
 from __future__ import annotations
 
@@ -8,81 +8,91 @@ MIB = 1 << 20
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds of one client; bytes unless the name says otherwise."""
+    """The limits of one client; sizes are in bytes."""
 
     patience_s: float = 60.0
     """An operation is retried this long, then fails with ETIMEDOUT: longer than any failover."""
     attempt_s: float = 4.0
-    """One call to one node: a dead node that sends no reset is left after that."""
+    """Timeout of one call to one node, which detects a dead node that sends no reset."""
     batch_ops: int = 128
-    """Operations in one Mutate: one Raft entry stays well below a frame."""
+    """Maximum operations per Mutate, which keeps a Raft entry well below the frame size."""
     batch_bytes: int = 1 * MIB
-    """Inline bytes in one Mutate."""
+    """Maximum inline data per Mutate request."""
     linger_s: float = 0.02
-    """Operations already shown as done gather this long: far below the flush timer."""
+    """How long queued operations wait to be batched; far below the flush interval."""
     queue_ops: int = 2_048
-    """Operations shown as done and not answered yet; those who issue more wait."""
+    """Maximum operations acknowledged locally but not yet by a shard; further callers wait."""
     delegate: bool = True
-    """Take delegations."""
+    """Whether the client requests directory delegations."""
     delegated: int = 4_096
-    """Directories, links and special files whose WRITE lease is kept: each is a record."""
+    """Maximum WRITE leases retained on non-regular inodes; each is a record in the shard."""
     delegate_entries: int = 4_096
-    """A directory is listed to be delegated if it has no more entries, or few for its use."""
+    """Largest directory, in entries, that is listed for delegation without heavy use."""
     delegate_pause_s: float = 2.0
-    """A directory recalled is not delegated again for so long; twice, four times... if again."""
+    """Initial backoff before a recalled directory is delegated again; doubles on repeats."""
     delegate_pause_max_s: float = 64.0
     inos: int = 1_024
     """Inode numbers reserved at once in a shard."""
     in_flight: int = 8
-    """Mutates of one lane on their way while an earlier one waits for somebody's recall."""
+    """Maximum concurrent Mutates per lane while earlier ones wait for a lease recall."""
     stall_s: float = 0.03
-    """A Mutate older than this waits for a recall: those behind it go past it."""
+    """A Mutate older than this is assumed to wait for a recall, and may be overtaken."""
     inodes: int = 16_384
-    """Inodes cached, each with a lease the server must track; some 6 KB each with all they hold."""
+    """Maximum cached inodes; each takes about 6 KB and a lease that the shard must track."""
     entries: int = 163_840
-    """Directory entries cached, absent names included (about 200 bytes each): `rm -r` and `find`
-    read 100,000 of a directory before they do something about them."""
+    """Maximum cached directory entries, negative ones included (about 200 bytes each).
+
+    `rm -r` and `find` read 100,000 entries of a directory before they act on any.
+    """
     entries_unfolded: int = 8_192
-    """Of a large delegated directory: more than `queue_ops` operations, of two names each, name."""
+    """How many of a large delegated directory's newest entries stay out of its Bloom filter.
+
+    Must exceed `2 * queue_ops`, because each queued operation can touch two entries.
+    """
     writable: int = 4_096
-    """Closed files whose WRITE lease is kept: each is a record in the shard."""
+    """Maximum closed files whose WRITE lease is retained; each is a record in the shard."""
     dirty: int = 64 * MIB
-    """Written, not committed, over all files; writers wait above."""
+    """Maximum dirty data across all files; writers wait above it."""
     write: int = 1 * MIB
-    """One write of a gateway."""
+    """Maximum size of one write request from a gateway."""
     landing_spare: int = 16 * MIB
-    """Slabs that writes land in, beside `dirty`: the open one, and one half committed."""
+    """Receive buffer space beyond `dirty`: the current slab and a partly committed one."""
     flush_at: int = 8 * MIB
-    """A file this dirty is flushed at once, so that upload and writing overlap."""
+    """Dirty bytes at which a file is flushed immediately, so upload overlaps writing."""
     flush_every_s: float = 0.25
-    """The flush timer: dirty bytes are committed within twice this and a round trip."""
+    """Flush timer interval; dirty data is committed within twice this plus a round trip."""
     flush_age_s: float = 0.5
     """Dirty bytes older than this are flushed by the timer."""
     flushes: int = 16
-    """Files flushed at one time, but for small ones; see `flushes_of`."""
+    """Maximum concurrent flushes of non-inline files; see `flushes_of`."""
     inline: int = 16_384
-    """A file up to this long travels in the Raft entry."""
+    """Files up to this size are stored inline in the Raft entry."""
     inline_awaited: int = 65_536
-    """So do as many bytes of any file when somebody waits for them: fsync, or an operation on its
-    name that must not survive without them. A segment takes three times as long."""
+    """Maximum dirty data, of a file of any size, stored inline when a caller is waiting.
+
+    This applies to fsync and to namespace operations that must not survive without the data.
+    Writing a segment takes three times as long.
+    """
     lock_waiters: int = 1_024
-    """Blocking locks waited for at once: each is a task here and at the leader."""
+    """Maximum concurrent blocking lock requests; each needs a task here and on the leader."""
     copied: int = 65_536
-    """A range up to this long is copied by reading and writing it: sharing it costs a flush and an
-    entry of the log, 10 to 20 ms on a busy machine."""
+    """Ranges up to this size are copied by reading and writing instead of by reference.
+
+    A copy by reference costs a flush and a log entry, 10 to 20 ms on a busy machine.
+    """
     layout: int = 64 * MIB
-    """Extents asked for in one request cover this much of the file."""
+    """Length of the file range covered by one layout request."""
     readahead_min: int = 4 * MIB
     readahead_max: int = 16 * MIB
-    """Window ahead of a sequential reader."""
+    """Maximum readahead window for sequential reads."""
     space_age_s: float = 1.0
-    """Free space older than this is asked for again."""
+    """Age at which the cached free-space statistics are refreshed."""
     space_margin: int = 32 * MIB
-    """Kept free beside dirty bytes: what other clients write between two looks."""
+    """Free space held back to cover other clients' writes between two refreshes."""
 
     def flushes_of(self, size: int) -> int:
-        """Tell how many files flushed at one time allow one more, of `size` bytes, to begin.
+        """Return the flush concurrency limit that applies to a file of `size` bytes.
 
-        Small files share requests, so as many may as fill one.
+        Small files share requests, so their limit is one full batch.
         """
         return self.batch_ops if size <= self.inline else self.flushes

@@ -1,4 +1,4 @@
-"""Link notes: how the trash keeps a removed name of a file that has other names.
+"""Link notes: trash records for removed hard links of files that still have other links.
 
 A shard moves an inode to the trash only when its last name goes. For any other name the client
 creates a symbolic link in the same directory and removes it at once. That link is the note:
@@ -9,7 +9,7 @@ creates a symbolic link in the same directory and removes it at once. That link 
 
 Shards treat a note like any other entry of the trash, so it works at every feature level, expires
 on time and reaches a secondary site. No system call creates a symbolic link with a device number:
-users cannot forge a note in order to be given a link to somebody else's file. A note does not keep
+users cannot forge a note in order to be given a link to another user's file. A note does not keep
 its file alive.
 """
 
@@ -27,12 +27,12 @@ _TARGET = re.compile(rb"cfs-removed-link" + rb"/([0-9a-f]{1,16})" * 3 + rb"/([^/
 
 
 class RemovedLink(NamedTuple):
-    """The content of a note."""
+    """A removed hard link, as recorded in the trash."""
 
     ino: int
     parent: int
     removed_ns: int
-    """0: when the note itself was removed."""
+    """Removal time of the link; 0 means the time at which the note entered the trash."""
     name: bytes
 
     def target(self) -> bytes:
@@ -41,13 +41,13 @@ class RemovedLink(NamedTuple):
 
 
 def temporary_name(session: int, now_ns: int) -> bytes:
-    """Return the name under which a note is created."""
+    """Return the temporary file name under which a link note is created."""
     return b".cfs-removed-link-%x-%x" % (session, now_ns)
 
 
 def read(attr: Attr) -> RemovedLink | None:
-    """Return the content of a note, or None if the inode is not one."""
-    found = _TARGET.fullmatch(attr.target) if attr.rdev == MARK else None
-    if found is None:
+    """Return the removed hard link that an inode records, or None if it is not a link note."""
+    match = _TARGET.fullmatch(attr.target) if attr.rdev == MARK else None
+    if match is None:
         return None
-    return RemovedLink(int(found[1], 16), int(found[2], 16), int(found[3], 16), found[4])
+    return RemovedLink(int(match[1], 16), int(match[2], 16), int(match[3], 16), match[4])

@@ -1,4 +1,4 @@
-"""An entry of a directory, as a listing gives it."""
+"""The directory entry type that `readdir` returns."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.api.meta import Attr
 
 
 class Listed(msgspec.Struct, frozen=True, gc=False):
-    """An entry of a listing; continue after it with `cookie`."""
+    """A directory entry from `readdir`; pass `cookie` to continue after it."""
 
     name: bytes
     ino: int

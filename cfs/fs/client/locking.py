@@ -1,14 +1,15 @@
-"""The locks that programs put on files: `flock`, POSIX byte ranges, OFD locks.
+"""Application file locks: `flock`, POSIX byte-range locks and OFD locks.
 
-A file that this client is alone with (`lock_table`) is locked here, without a message. Otherwise
-taking a lock is one numbered operation in the file's shard. Who may wait and is refused waits for
-its turn at the shard's leader, then tries again. What each owner has locked is also remembered
-here: to give it up when the owner closes the file, to undo a lock whose taker was interrupted while
-it was on its way, and to say so when locks were lost with the session: every open file of such an
-inode then reports EIO once, as for lost bytes.
+Where `lock_table` allows it, a file is locked locally without a message. Otherwise a lock is one
+sequenced operation in the file's shard. A refused blocking request waits in the shard leader's
+queue and then retries.
 
-Operations on locks go through the data lane, in which nothing overtakes: an unlock that is sent
-after a lock is applied after it.
+The client also records each owner's locks: to release them when the owner closes the file, to undo
+a lock whose caller was interrupted while the request was in flight, and to report locks lost with
+the session. Each open handle of such a file then reports EIO once, as for lost data.
+
+Lock operations use the strictly ordered data lane, so an unlock sent after a lock is applied after
+it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _LOG = structlog.get_logger()
 _NONE = int(LockKind.NONE)
 PAUSE_MIN_S = 0.001
 PAUSE_MAX_S = 0.2
-"""Between attempts at a file whose WRITE lease others take again each time."""
+"""Maximum backoff between lock attempts while other clients keep taking the WRITE lease."""
 
 
 class Locking:
@@ -56,14 +57,15 @@ class Locking:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
         flock: bool = False, fh: int | None = None,
     ) -> None:  # fmt: skip
-        """Lock, convert or unlock `[start, end]`, both ends in it; `kind` 0 read, 1 write, 2 none.
+        """Lock, convert or unlock the inclusive byte range `[start, end]`.
 
-        `wait`: block, in line, until it can be had; cancelling gives the place up. A flock is of
-        the whole file. What was locked naming `fh` is released with it. Raises EAGAIN, EDEADLK
-        (POSIX), EINVAL, ENOLCK, ENOENT, ETIMEDOUT (no leader).
+        `kind` is 0 for read, 1 for write and 2 for unlock. With `wait` the call queues until the
+        lock is available; cancelling leaves the queue. A flock covers the whole file. Locks taken
+        with `fh` are released when that handle is closed. Raises EAGAIN, EDEADLK (POSIX), EINVAL,
+        ENOLCK, ENOENT, ETIMEDOUT (no leader).
         """
         if ino >= PAST:
-            return  # what cannot change needs no locks
+            return  # snapshots are immutable and need no locks
         if flock:
             start, end = 0, OFFSET_MAX
         if kind == _NONE:
@@ -74,26 +76,26 @@ class Locking:
             await table.claim(ino, self.client.deadline())
         if self.try_setlk(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh):
             return
-        own = table.enter(ino, key)
+        record = table.enter(ino, key)
         if fh is not None:
-            own.fhs.add(fh)
+            record.fhs.add(fh)
         op = Lock(
             ino=ino, owner=owner, kind=kind, start=start, end=min(end, OFFSET_MAX), pid=pid,
             flock=flock, waits=wait,
         )  # fmt: skip
-        own.busy += 1
+        record.busy += 1
         try:
-            if not await self._take(op, own, wait=wait):
-                await self._take_in_turn(op, own)
+            if not await self._take(op, record, wait=wait):
+                await self._wait_and_take(op, record)
         finally:
-            own.busy -= 1
-            table.tidy(ino, key, own)
+            record.busy -= 1
+            table.tidy(ino, key, record)
 
     def try_setlk(
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
         flock: bool = False, fh: int | None = None,
     ) -> bool:  # fmt: skip
-        """See `setlk`: True when it was done at once. Raises EAGAIN, EINVAL, ENOLCK."""
+        """Non-blocking form of `setlk`; returns True if done. Raises EAGAIN, EINVAL, ENOLCK."""
         table, key = self.client.locks, (flock, owner)
         if not table.alone(ino):
             return False
@@ -104,38 +106,42 @@ class Locking:
             table.give_up(ino, key, start, end)
             return True
         try:
-            own = table.take(ino, key, Range(start, end, kind, pid))
+            record = table.take(ino, key, Range(start, end, kind, pid))
         except FsError as error:
             if error.errno != errno.EAGAIN:
                 raise
-            if flock:  # as flock(2) says: a conversion that is refused, or waits, loses what it had
+            if flock:  # per flock(2), a refused or blocked conversion drops the old lock
                 table.give_up(ino, key)
             if wait:
-                return False  # the shard keeps the line
+                return False  # the shard manages the wait queue
             raise
         if fh is not None:
-            own.fhs.add(fh)
+            record.fhs.add(fh)
         return True
 
     async def getlk(
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
         flock: bool = False,
     ) -> tuple[int, int, int, int] | None:  # fmt: skip
-        """Give `(start, end, kind, pid)` of a lock in the way, or None; pid 0: another client's."""
+        """Return a conflicting lock as `(start, end, kind, pid)`, or None; pid 0 is remote."""
         del pid
         if ino >= PAST:
             return None
         client = self.client
         if client.locks.alone(ino):
-            found = client.locks.blocker(ino, (flock, owner), start, end, kind)
-            return None if found is None else (found.start, found.end, found.kind, found.pid)
-        holder = await self._in_the_way(ino, owner, start, end, kind, flock=flock)
+            conflict = client.locks.blocker(ino, (flock, owner), start, end, kind)
+            return (
+                None
+                if conflict is None
+                else (conflict.start, conflict.end, conflict.kind, conflict.pid)
+            )
+        holder = await self._find_conflict(ino, owner, start, end, kind, flock=flock)
         if holder is None:
             return None
         pid = holder.pid if holder.session == client.session.id else 0
         return holder.start, holder.end, holder.kind, pid
 
-    async def _in_the_way(
+    async def _find_conflict(
         self, ino: int, owner: int, start: int, end: int, kind: int, *, flock: bool
     ) -> LockHolder | None:
         client = self.client
@@ -150,19 +156,20 @@ class Locking:
         return reply.holder
 
     def holds_locks(self, ino: int, owner: int | None = None) -> bool:
-        """Tell whether an owner of POSIX locks, or anyone here, may have locked the file."""
+        """Return whether the POSIX `owner`, or any local owner, may hold locks on a file."""
         return any(
-            (own.ranges or own.busy or own.unsure) and (owner is None or key == (False, owner))
-            for key, own in self.client.locks.of(ino).items()
+            (record.ranges or record.busy or record.unsure)
+            and (owner is None or key == (False, owner))
+            for key, record in self.client.locks.of(ino).items()
         )
 
     def drop_locks(self, ino: int, owner: int | None = None) -> bool:
-        """Release what `owner`, or who has no handle left, locked; False: that has to wait."""
+        """Release the locks of `owner` or of closed handles; False if that needs the shard."""
         if not self.holds_locks(ino, owner):
             return True
         if not self.client.locks.alone(ino):
             return False
-        for key in self._left(ino) if owner is None else [(False, owner)]:
+        for key in self._orphaned_owners(ino) if owner is None else [(False, owner)]:
             self.client.locks.give_up(ino, key)
         return True
 
@@ -172,13 +179,13 @@ class Locking:
             await self._unlock(ino, owner, 0, OFFSET_MAX, flock=False)
 
     async def drop_left(self, ino: int) -> None:
-        """Release what was locked by owners that have no handle left."""
+        """Release the locks of owners that have no open handle left."""
         if not self.drop_locks(ino):
-            for flock, owner in self._left(ino):
+            for flock, owner in self._orphaned_owners(ino):
                 await self._unlock_later(ino, owner, flock)
 
     def closed(self, file: File) -> None:
-        """Count one use of a file's state less; locks whose last handle went are released."""
+        """Decrement a file's open count and release locks whose last handle was closed."""
         if file.ino >= PAST:
             return
         client = self.client
@@ -189,71 +196,73 @@ class Locking:
                 client.session.drop_pin(file.ino)
             client.ownership.settle(file)
         if file.inode.locks:
-            for flock, owner in self._left(file.ino):
+            for flock, owner in self._orphaned_owners(file.ino):
                 try_start(client.nursery, self._unlock_later, file.ino, owner, flock)
 
-    # --- taking
+    # --- locking
 
-    async def _take(self, op: Lock, own: Owned, *, wait: bool) -> bool:
-        """Take a lock; False when it is held and `wait` says that this is no error."""
+    async def _take(self, op: Lock, record: Owned, *, wait: bool) -> bool:
+        """Request a lock; on a conflict return False with `wait`, else raise EAGAIN."""
         deadline = self.client.deadline()
         pause_s = PAUSE_MIN_S
         while True:
             try:
-                await self._ask_for(op, own, deadline)
+                await self._request(op, record, deadline)
             except FsError as error:
                 if error.errno != errno.EAGAIN:
                     raise
                 if "keeper" in error.detail:
-                    await self._have_told(op, deadline)
+                    await self._recall_local_locks(op, deadline)
                     await trio.sleep(pause_s)
                     pause_s = min(PAUSE_MAX_S, 2 * pause_s)
                     continue
-                if op.flock and own.ranges:
-                    # as flock(2) says: a conversion that is refused, or waits, loses what it had
+                if op.flock and record.ranges:
+                    # per flock(2), a refused or blocked conversion drops the old lock
                     await self._unlock(op.ino, op.owner, op.start, op.end, flock=True)
                 if wait:
                     return False
                 raise
             return True
 
-    async def _ask_for(self, op: Lock, own: Owned, deadline: float) -> None:
+    async def _request(self, op: Lock, record: Owned, deadline: float) -> None:
         locks = self.client.locks
         shard = shard_of(Ino(op.ino))
         lane = await self.client.session.data_lane(shard, deadline)
-        # what others may lock at once cannot be had back: see it through
-        weakens = any(
-            r.kind > op.kind and r.start <= op.end and op.start <= r.end for r in own.ranges
+        # A downgrade cannot be undone, as other clients may lock at once: shield it.
+        downgrades = any(
+            r.kind > op.kind and r.start <= op.end and op.start <= r.end for r in record.ranges
         )
         try:
             expiries = -1
             while expiries != locks.expiries[shard]:
-                # an answer that crossed the session's end may be of a lock that went with it
+                # Repeat if the session expired meanwhile: the lock may have been lost with it.
                 expiries = locks.expiries[shard]
-                with trio.CancelScope(shield=weakens):
+                with trio.CancelScope(shield=downgrades):
                     locks.tell(op.ino, lane)
                     await lane.answer(lane.enqueue(op), deadline=deadline)
         except FsError:
             raise
         except BaseException:
-            # it may take effect yet: what follows it in the lane makes that undone
-            for undo in restoring(op, own.ranges):
+            # The request may still take effect, so queue its undo behind it.
+            for undo in restoring(op, record.ranges):
                 lane.enqueue(undo)
-            own.unsure = True
+            record.unsure = True
             raise
-        own.ranges = set_range(own.ranges, op.start, op.end, op.kind, op.pid)
-        own.told = set_range(own.told, op.start, op.end, op.kind, op.pid)
+        record.ranges = set_range(record.ranges, op.start, op.end, op.kind, op.pid)
+        record.told = set_range(record.told, op.start, op.end, op.kind, op.pid)
 
-    async def _have_told(self, op: Lock, deadline: float) -> None:
-        """Have a client that keeps the locks on a file to itself tell the shard."""
+    async def _recall_local_locks(self, op: Lock, deadline: float) -> None:
+        """Force the client that manages a file's locks locally to report them to the shard."""
         if trio.current_time() >= deadline:
-            raise DeadlineExceeded(f"inode {op.ino}: others keep its lease")
-        await self._in_the_way(op.ino, op.owner, op.start, op.end, op.kind, flock=op.flock)
+            raise DeadlineExceeded(
+                f"inode {op.ino}: timed out waiting for other clients to release its lease"
+            )
+        await self._find_conflict(op.ino, op.owner, op.start, op.end, op.kind, flock=op.flock)
 
-    async def _take_in_turn(self, op: Lock, own: Owned) -> None:
+    async def _wait_and_take(self, op: Lock, record: Owned) -> None:
         client = self.client
         if self._waiters >= client.limits.lock_waiters:
-            raise FsError(errno.ENOLCK, f"{self._waiters} locks are waited for already")
+            raise FsError(errno.ENOLCK, f"too many blocked lock requests ({self._waiters})")
         shard = shard_of(Ino(op.ino))
         ticket, began = next(self.tickets), trio.current_time()
 
@@ -271,7 +280,7 @@ class Locking:
                 reply: meta.LockWaitReply = await client.session.read(
                     shard, "meta.lockwait", request(), deadline=client.deadline()
                 )
-                taken = reply.granted and await self._take(op, own, wait=True)
+                taken = reply.granted and await self._take(op, record, wait=True)
         finally:
             self._waiters -= 1
             if not taken:
@@ -285,44 +294,46 @@ class Locking:
         except CfsError as error:
             _LOG.info("lock_place_lapses", ino=request.ino, error=str(error))
 
-    # --- giving up
+    # --- unlocking
 
     async def _unlock(self, ino: int, owner: int, start: int, end: int, *, flock: bool) -> None:
-        """Unlock a range; on its way it is not called back, whatever becomes of the caller."""
+        """Unlock a range; once queued, the unlock proceeds even if the caller is cancelled."""
         table, key = self.client.locks, (flock, owner)
-        own = table.of(ino).get(key)
-        if own is None:
+        record = table.of(ino).get(key)
+        if record is None:
             return  # nothing was ever locked
         if start < 0 or end < start:
             raise FsError(errno.EINVAL)
         if table.alone(ino):
             table.give_up(ino, key, start, end)
             return
-        left = set_range(own.ranges, start, end, _NONE, 0)
-        if left == own.ranges and not own.busy and not own.unsure:
+        left = set_range(record.ranges, start, end, _NONE, 0)
+        if left == record.ranges and not record.busy and not record.unsure:
             return
         client = self.client
         deadline = client.deadline()
         op = Lock(ino=ino, owner=owner, kind=_NONE, start=start, end=end, flock=flock)
-        own.busy += 1
+        record.busy += 1
         try:
             with trio.CancelScope(shield=True):
                 lane = await client.session.data_lane(shard_of(Ino(ino)), deadline)
             table.tell(ino, lane)
-            own.ranges = own.told = set_range(own.ranges, start, end, _NONE, 0)
+            record.ranges = record.told = set_range(record.ranges, start, end, _NONE, 0)
             waiting = lane.enqueue(op)
             with trio.move_on_at(deadline) as scope:
                 await waiting.done.wait()
             if scope.cancelled_caught:
-                raise DeadlineExceeded(f"inode {ino}: the shard gave no answer to an unlock")
+                raise DeadlineExceeded(
+                    f"inode {ino}: timed out waiting for the shard to confirm an unlock"
+                )
             if waiting.error is not None:
                 raise waiting.error
             if waiting.result is not None and waiting.result.error is not None:
                 raise from_wire(waiting.result.error)
-            own.unsure = own.unsure and (start, end) != (0, OFFSET_MAX)
+            record.unsure = record.unsure and (start, end) != (0, OFFSET_MAX)
         finally:
-            own.busy -= 1
-            table.tidy(ino, key, own)
+            record.busy -= 1
+            table.tidy(ino, key, record)
 
     async def _unlock_later(self, ino: int, owner: int, flock: bool) -> None:  # noqa: FBT001
         try:
@@ -330,14 +341,14 @@ class Locking:
         except CfsError as error:
             _LOG.warning("unlock_failed", ino=ino, error=str(error))
 
-    def _left(self, ino: int) -> list[Owner]:
-        """List the owners with locks that have no handle open any more."""
+    def _orphaned_owners(self, ino: int) -> list[Owner]:
+        """Return the lock owners that have no open handle left."""
         file = self.client.inodes.file(ino)
         is_open = file is not None and file.opens > 0
         left: list[Owner] = []
-        for key, own in self.client.locks.of(ino).items():
-            named = bool(own.fhs)
-            own.fhs = {fh for fh in own.fhs if fh in self._handles.files}
-            if (own.ranges or own.unsure) and not own.fhs and (named or not is_open):
+        for key, record in self.client.locks.of(ino).items():
+            named = bool(record.fhs)
+            record.fhs = {fh for fh in record.fhs if fh in self._handles.files}
+            if (record.ranges or record.unsure) and not record.fhs and (named or not is_open):
                 left.append(key)
         return left

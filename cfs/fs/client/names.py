@@ -1,16 +1,12 @@
-"""The operations on names: lookup, create, link, unlink, rename; and attributes as they are seen.
+"""Namespace operations of the client: lookup, getattr, create, link, unlink and rename.
 
-Each is answered from the cache where a lease allows, else by the shard of the (new) parent, which
-runs it exactly once. What a reply teaches is kept under the rules of `cache`. A file's dirty bytes
-are committed before it gets a name (`rename`, `link`), so no name survives without them; a file
-that is open here is pinned before its name is removed.
+Each operation is served from the cache if a lease allows it. Otherwise the shard of the (new)
+parent runs it exactly once, and the reply is cached under the rules of `cache`. A file's dirty data
+is committed before `rename` or `link`, so the new name never survives a crash without the data. A
+locally open file is pinned before it is unlinked.
 
-A `try_` method, here and in the other parts of `Files`, does what the method of that name does when
-nothing has to be waited for; else it gives None, having changed nothing. Gateways call it first, so
-most requests need no task.
-
-`caller` everywhere in `Files`: on whose behalf; None: nothing is checked. The shard checks changes;
-looking names up, opening and listing are checked here, on attributes held under a lease.
+The shard checks permissions for mutations. Lookup, open and readdir are checked by the client,
+against attributes held under a lease. `Files` explains `caller` and the `try_` methods.
 """
 
 from __future__ import annotations
@@ -46,7 +42,7 @@ _LOG = structlog.get_logger()
 _Op = TypeVar("_Op")
 
 LOOKS_MAX = 16
-"""Looks for a name that others change all the time; then what it led to a moment ago counts."""
+"""Lookup attempts for a constantly changing entry; the last result is then accepted."""
 RENAME_NOREPLACE = 1
 RENAME_EXCHANGE = 2
 
@@ -59,33 +55,33 @@ class Names:
         self.annexes = annexes
         self._snapshots = snapshots
         self.keeps_versions = False
-        """See `Protections.keeps_versions`."""
+        """Whether this client may rename locked files; see `Protections.keeps_versions`."""
 
     def _keeps_versions(self) -> bool:
         return self.keeps_versions and self.client.router.level() >= PROTECTION_LEVEL
 
-    # --- finding
+    # --- lookup
 
     async def lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr:
-        """Find a name. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
+        """Look up a name in a directory. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
         self.annexes.check_name(name)
         if parent >= PAST or name == SNAPSHOTS:
             return await self._snapshots.lookup(parent, name, caller)
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
-        if name in DOTS:  # of an inode found by its number: a file handle, not a path
+        if name in DOTS:  # sent when the kernel resolves a file handle, not a path
             return await self._dots(parent, name)
         if caller is not None:
             access.may_enter(await self.getattr(parent), caller)
         return await self.entry(parent, name)
 
     async def entry(self, parent: int, name: bytes) -> Attr:
-        """Find an entry of a directory, even its annex, without any check. Raises ENOENT."""
-        found = self._known(parent, name)
-        return found if found is not None else await self._look(parent, name)
+        """Look up an entry, even a hidden annex, without permission checks. Raises ENOENT."""
+        attr = self._lookup_cached(parent, name)
+        return attr if attr is not None else await self._lookup_uncached(parent, name)
 
     def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
-        """See `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
+        """Non-blocking form of `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
         if name in RESERVED or name == ANNEX:
@@ -95,60 +91,60 @@ class Names:
             if directory is None:
                 return None
             access.may_enter(directory, caller)
-        return self._known(parent, name)
+        return self._lookup_cached(parent, name)
 
-    def _known(self, parent: int, name: bytes) -> Attr | None:
+    def _lookup_cached(self, parent: int, name: bytes) -> Attr | None:
         """Find a name in the cache. Raises ENOENT."""
         cache = self.client.cache
-        known = cache.name(parent, name)
-        if known is None:
+        cached = cache.name(parent, name)
+        if cached is None:
             return None
-        if not known.ino:
+        if not cached.ino:
             raise FsError(errno.ENOENT)
-        attr = cache.attr(known.ino)
+        attr = cache.attr(cached.ino)
         return None if attr is None else self.view(attr)
 
     def is_absent(self, parent: int, name: bytes) -> bool:
-        """Tell whether `try_lookup` is sure to raise ENOENT, for whoever may look; costs less."""
-        known = self.client.cache.name(parent, name)
+        """Return whether a name is cached as nonexistent; does not check permissions."""
+        cached = self.client.cache.name(parent, name)
         return (
-            known is not None
-            and not known.ino
+            cached is not None
+            and not cached.ino
             and len(name) <= NAME_BYTES_MAX
             and name not in RESERVED
         )
 
     def said(self, parent: int, name: bytes) -> int | None:
-        """Give what counts now of a name: its inode, 0 when it is absent, None when not known."""
-        known = self.client.cache.name(parent, name)
-        return None if known is None else known.ino
+        """Return a cached entry's inode number, 0 if negative, or None on a cache miss."""
+        cached = self.client.cache.name(parent, name)
+        return None if cached is None else cached.ino
 
-    async def _look(self, parent: int, name: bytes) -> Attr:
-        for left in reversed(range(LOOKS_MAX)):
+    async def _lookup_uncached(self, parent: int, name: bytes) -> Attr:
+        for retries in reversed(range(LOOKS_MAX)):
             ino, attr = await self._lookup(parent, name)
-            known = self.client.cache.name(parent, name)
-            if known is not None and known.ino not in (0, ino):
-                # changed here meanwhile, perhaps again and again: this is what counts now
-                ino, attr = known.ino, self.client.cache.attr(known.ino)
+            cached = self.client.cache.name(parent, name)
+            if cached is not None and cached.ino not in (0, ino):
+                # Changed locally in the meantime, perhaps repeatedly: the cache is current.
+                ino, attr = cached.ino, self.client.cache.attr(cached.ino)
             if attr is not None:
                 return self.view(attr)
             try:
                 attr = await self.getattr(ino)
-            except FsError as error:  # the name led to an inode of another shard that went
-                if error.errno != errno.ENOENT or not left:
+            except FsError as error:  # the inode, in another shard, was deleted
+                if error.errno != errno.ENOENT or not retries:
                     raise
                 continue
-            known = self.client.cache.name(parent, name)  # the attributes are of a later moment
-            still = (await self._lookup(parent, name))[0] if known is None else known.ino
-            if still == ino or not left:
+            cached = self.client.cache.name(parent, name)  # the entry may have changed since
+            current = (await self._lookup(parent, name))[0] if cached is None else cached.ino
+            if current == ino or not retries:
                 return attr
-        raise AssertionError("the last look decides")
+        raise AssertionError("the last attempt always returns or raises")
 
     async def _dots(self, directory: int, name: bytes) -> Attr:
-        here = await self.getattr(directory)
-        if not here.nlink:
-            raise FsError(errno.ENOENT)  # removed: a file handle of before does not lead there
-        return await self.getattr(here.parent) if name == b".." and here.parent else here
+        attr = await self.getattr(directory)
+        if not attr.nlink:
+            raise FsError(errno.ENOENT)  # an old file handle of a removed directory
+        return await self.getattr(attr.parent) if name == b".." and attr.parent else attr
 
     async def _lookup(self, parent: int, name: bytes) -> tuple[int, Attr | None]:
         client = self.client
@@ -179,12 +175,12 @@ class Names:
             return entry.ino, attr
 
     def found_in(self, directory: int, ino: int) -> None:
-        """Note which directory led to an inode: others there are likely to be wanted, too."""
+        """Record an inode's parent directory as a hint for prefetching its siblings."""
         if (inode := self.client.inodes.get(ino)) is not None:
             inode.parent = directory
 
     def try_getattr(self, ino: int) -> Attr | None:
-        """See `getattr`."""
+        """Non-blocking form of `getattr`."""
         attr = self.client.cache.attr(ino)
         if attr is None:
             return None
@@ -194,7 +190,7 @@ class Names:
         return self.view(attr)
 
     async def getattr(self, ino: int) -> Attr:
-        """Give attributes as this client sees them. Raises ENOENT."""
+        """Return an inode's attributes, including uncommitted local changes. Raises ENOENT."""
         if ino >= PAST:
             return await self._snapshots.getattr(ino)
         client = self.client
@@ -211,12 +207,12 @@ class Names:
                     shard, "meta.getattr", request, deadline=client.deadline()
                 )
                 self.learn(reply.attr, reply.lease, token)
-            # where it crossed an own change that is known here; else it is asked for again
+            # If the reply raced with a local change, use the cache or fetch again.
             attr = client.cache.attr(ino) if self.outdated(reply.attr) else reply.attr
         return self.view(attr)
 
     def outdated(self, attr: Attr) -> bool:
-        """Tell whether a reply's attributes are of before an own change, answered or in line."""
+        """Return whether attributes predate a completed or queued change by this client."""
         inode = self.client.inodes.get(attr.ino)
         if inode is None:
             return False
@@ -225,7 +221,7 @@ class Names:
         return inode.file is not None and attr.version < inode.file.version
 
     def view(self, attr: Attr) -> Attr:
-        """Lay over attributes what only this client knows yet."""
+        """Return `attr` updated with uncommitted local changes."""
         client = self.client
         inode = client.inodes.get(attr.ino)
         if inode is None:
@@ -237,26 +233,25 @@ class Names:
         return attr
 
     def touch(self, ino: int) -> None:
-        """Note that a directory or symbolic link is read now."""
+        """Update the access time of a directory or symbolic link."""
         inode = self.client.inodes.get(ino)
         if inode is not None and inode.attr is not None:
             self.client.access_times.note(inode, inode.attr, inode.attr.mtime_ns)
 
     def learn(self, attr: Attr, modes: int, token: int) -> None:
-        """Take attributes and granted modes in. WRITE is taken in by `acquire` and `create`."""
+        """Cache attributes and a granted READ lease; `acquire` and `create` handle WRITE."""
         self.client.cache.learn_attr(attr, modes & Lease.READ, token)
 
-    # --- making
+    # --- creating
 
-    async def create(  # noqa: C901 - what an answer brings, one after another
+    async def create(  # noqa: C901 - applies each part of the reply in sequence
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
     ) -> tuple[Attr, File | None]:  # fmt: skip
-        """Make whatever `mode` says. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK...
+        """Create an inode of the type in `mode`; return its attributes and any `File`.
 
-        The umask is taken away where the directory has no default access list.
-
-        With `opened` a regular file's state comes too, with one more open counted.
+        The umask applies unless the directory has a default ACL. With `opened`, a regular file's
+        open count is incremented. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK and others.
         """
         refuse(parent)
         client = self.client
@@ -268,20 +263,20 @@ class Names:
             parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
             lease=int(lease), umask=umask, caller=caller,
         )  # fmt: skip
-        made = await client.local.create(op, client.deadline())
-        if made is not None:
-            return made, self.made(made, opened=opened) if regular else None
+        created = await client.local.create(op, client.deadline())
+        if created is not None:
+            return created, self.made(created, opened=opened) if regular else None
         with client.fences.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
-            if not result.attrs:  # only a directory of another shard can be made so
+            if not result.attrs:  # happens only for a directory created in another shard
                 client.abandoned(op)
                 return await self.getattr(result.ino), None
             attr, directory = result.attrs[0], result.attrs[1]
             client.cache.learn_change(directory, token)
             entry = Name(name, attr.ino, stat.S_IFMT(mode), UNKNOWN_COOKIE, at)
             client.cache.change_name(parent, entry, token)
-            here = shard_of(Ino(attr.ino)) == shard
-            inode = client.cache.learn_attr(attr, lease, token) if here else None
+            same_shard = shard_of(Ino(attr.ino)) == shard
+            inode = client.cache.learn_attr(attr, lease, token) if same_shard else None
             if inode is not None:
                 inode.xattr_names = frozenset()
                 inode.complete = stat.S_ISDIR(mode)
@@ -309,26 +304,28 @@ class Names:
             file.opens -= 1
             self.client.ownership.settle(file)
             if is_gone(error):
-                raise FsError(errno.ESTALE, "the new file was removed at once") from error
+                raise FsError(
+                    errno.ESTALE, "the new file was removed before it could be opened"
+                ) from error
             raise
 
     def try_create(
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", umask: int = 0, caller: Caller | None = None,
     ) -> Attr | None:  # fmt: skip
-        """See `create`; without opening it."""
-        made = self.client.local.try_create(
+        """Non-blocking form of `create`; does not open the file."""
+        created = self.client.local.try_create(
             meta.Create(
                 parent=parent, name=name, mode=mode, uid=uid, gid=gid, rdev=rdev, target=target,
                 umask=umask, caller=caller,
             )
         )  # fmt: skip
-        if made is not None and stat.S_ISREG(mode):
-            self.made(made, opened=False)
-        return made
+        if created is not None and stat.S_ISREG(mode):
+            self.made(created, opened=False)
+        return created
 
     def made(self, attr: Attr, *, opened: bool) -> File:
-        """Give the state of a file made ahead of its shard."""
+        """Initialize and return the `File` of a locally created file."""
         file = self.client.ownership.file(attr.ino)
         file.begin(attr)
         file.opens += opened
@@ -339,39 +336,39 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Make a directory; a privileged client makes an annex by its name."""
+        """Create a directory; a privileged client can also create an annex by its name."""
         if name == ANNEX and self.annexes.privileged:
             return await self.annexes.make(parent)
         mode = stat.S_IFDIR | stat.S_IMODE(mode)
-        made = self.create(parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller)
-        return (await made)[0]
+        created = self.create(parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller)
+        return (await created)[0]
 
     async def mknod(
         self, parent: int, name: bytes, mode: int, rdev: int = 0, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Make a file or a special file; a mode without a type means a regular one."""
+        """Create a regular or special file; a mode without a type means a regular file."""
         mode = mode if stat.S_IFMT(mode) else mode | stat.S_IFREG
-        made = self.create(
+        created = self.create(
             parent, name, mode, uid=uid, gid=gid, rdev=rdev, umask=umask, caller=caller
         )
-        return (await made)[0]
+        return (await created)[0]
 
     async def symlink(
         self, parent: int, name: bytes, target: bytes, *, uid: int = 0, gid: int = 0,
         caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Make a symbolic link."""
+        """Create a symbolic link."""
         mode = stat.S_IFLNK | 0o777
-        made = self.create(parent, name, mode, uid=uid, gid=gid, target=target, caller=caller)
-        return (await made)[0]
+        created = self.create(parent, name, mode, uid=uid, gid=gid, target=target, caller=caller)
+        return (await created)[0]
 
     async def readlink(self, ino: int) -> bytes:
-        """Give where a symbolic link points. Raises EINVAL."""
+        """Return the target of a symbolic link. Raises EINVAL."""
         return self._target(ino, await self.getattr(ino))
 
     def try_readlink(self, ino: int) -> bytes | None:
-        """See `readlink`. Raises EINVAL."""
+        """Non-blocking form of `readlink`. Raises EINVAL."""
         attr = self.client.cache.attr(ino)
         return None if attr is None else self._target(ino, attr)
 
@@ -384,7 +381,7 @@ class Names:
     async def link(
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr:
-        """Give a non-directory another name."""
+        """Create a hard link to a non-directory."""
         refuse(ino, parent)
         client = self.client
         op = meta.Link(
@@ -410,19 +407,19 @@ class Names:
     def try_link(
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr | None:
-        """See `link`."""
+        """Non-blocking form of `link`."""
         op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
         attr = self.client.local.try_link(op)
         return None if attr is None else self.view(attr)
 
-    # --- removing, moving
+    # --- removing, renaming
 
     async def unlink(
         self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
     ) -> None:
-        """Remove a name that is not a directory; an open file lives on until its last close.
+        """Unlink a non-directory; an open file survives until its last close.
 
-        `ino`: the inode that must have the name; else ESTALE. 0: any.
+        If `ino` is not 0, the entry must refer to that inode, or ESTALE is raised.
         """
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
@@ -435,10 +432,10 @@ class Names:
         linked = await self._linked(parent, name) if self._has_trash(parent) else 0
         if not await self.client.local.unlink(op, self.client.deadline()):
             async with self._unlinking(parent, name):
-                gone = await self._remove(op)
-            if gone is not None:
-                await self._unlinked(gone)
-                linked = gone.ino if gone.nlink and self._has_trash(parent) else 0
+                removed = await self._remove(op)
+            if removed is not None:
+                await self._unlinked(removed)
+                linked = removed.ino if removed.nlink and self._has_trash(parent) else 0
         if linked:
             try:
                 link = link_notes.RemovedLink(linked, parent, 0, name)
@@ -458,7 +455,7 @@ class Names:
         return attr.ino if attr.nlink > 1 and not stat.S_ISDIR(attr.mode) else 0
 
     async def note_removed_link(self, directory: int, link: link_notes.RemovedLink) -> None:
-        """Put a note into the trash, by way of a directory; see `link_notes`."""
+        """Record a removed hard link in the trash, using `directory`; see `link_notes`."""
         client = self.client
         note = link_notes.temporary_name(client.session.id, client.clock.time_ns())
         op = meta.Unlink(parent=directory, name=note)
@@ -470,7 +467,7 @@ class Names:
                 await self._remove(op)
 
     def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """See `unlink`: True when it is removed."""
+        """Non-blocking form of `unlink`; returns True on success."""
         if self._has_trash(parent):
             inode = self.client.inodes.get(self.said(parent, name) or 0)
             if inode is not None and inode.linked:
@@ -491,14 +488,14 @@ class Names:
     async def _emptied(
         self, error: FsError, parent: int, name: bytes, caller: Caller | None
     ) -> bool:
-        """Remove the annex of a directory if only that caused `error`; tell whether it did."""
+        """Remove a directory's hidden annex if it alone caused `error`; return whether it did."""
         if error.errno != errno.ENOTEMPTY or self.annexes.privileged or name in DOTS:
             return False
         if parent >= PAST or not self.annexes.available:
             return False
-        there = await self.entry(parent, name)
-        access.may_remove(await self.getattr(parent), there, caller)
-        return await self.annexes.remove(there.ino, caller)
+        target = await self.entry(parent, name)
+        access.may_remove(await self.getattr(parent), target, caller)
+        return await self.annexes.remove(target.ino, caller)
 
     async def remove_entry(self, parent: int, name: bytes, kind: int) -> None:
         """Remove a file or an empty directory, even an annex, without any check."""
@@ -514,16 +511,16 @@ class Names:
         op = meta.Rmdir(parent=parent, name=name, caller=caller)
         if await self.client.local.rmdir(op, self.client.deadline()):
             return
-        await self._find(parent, name)  # nothing may be made in it from now on
+        await self._find(parent, name)  # identifies the directory, to block local creates in it
         await self._remove(op)
 
     def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
-        """See `rmdir`: True when it is removed."""
+        """Non-blocking form of `rmdir`; returns True on success."""
         op = meta.Rmdir(parent=parent, name=name, caller=caller)
         return None if name == ANNEX else self._unless_not_empty(self.client.local.try_rmdir, op)
 
     def _unless_not_empty(self, attempt: Callable[[_Op], bool | None], op: _Op) -> bool | None:
-        """Leave ENOTEMPTY to the method that can wait: the only entry may be an annex."""
+        """Run `attempt`, returning None on ENOTEMPTY: the only entry may be a hidden annex."""
         try:
             return attempt(op)
         except FsError as error:
@@ -532,7 +529,7 @@ class Names:
             return None
 
     async def _remove(self, op: meta.Unlink | meta.Rmdir) -> Attr | None:
-        """Have the shard remove a name; give what it led to, as far as that shard tells."""
+        """Send a removal to the shard; return the inode's attributes if the reply has them."""
         client = self.client
         shard = shard_of(Ino(op.parent))
         with client.fences.request() as token:
@@ -550,9 +547,10 @@ class Names:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         replaces: int = -1, caller: Caller | None = None,
     ) -> None:  # fmt: skip
-        """Move a name as renameat2 does; `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
+        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
 
-        `replaces`: who must be at the new name, 0: nobody; else ESTALE. -1: whoever is.
+        `replaces` is the inode that must have the new name, 0 for none or -1 for any. A mismatch
+        raises ESTALE.
         """
         if parent == TRASH and new_parent < PAST:
             ino, note = await self._snapshots.thrown(name)
@@ -584,12 +582,12 @@ class Names:
         async with self._unlinking(new_parent, new_name) as replaced:
             if flags & RENAME_EXCHANGE and replaced is not None:
                 await client.commit(replaced)
-            gone = await self._move(op, moved)
-        for attr in gone:
+            removed = await self._move(op, moved)
+        for attr in removed:
             await self._unlinked(attr)
 
     async def _move(self, op: meta.Rename, moved: int) -> tuple[Attr, ...]:
-        """Have the shard rename inode `moved`; return the replaced inode, if the shard names it."""
+        """Send a rename to the shard; return the replaced inode's attributes, if reported."""
         client, flags = self.client, op.flags
         parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
         shard = shard_of(Ino(new_parent))
@@ -601,7 +599,8 @@ class Names:
             for attr in result.attrs:
                 client.cache.learn_change(attr, token)
             attr = result.attrs[0]
-            # a file that has both names keeps both: who else may have given it the other just now?
+            # A rename between two links of one file keeps both, and another client may have just
+            # created the second link.
             single = attr.nlink == 1 or stat.S_ISDIR(attr.mode)
             plain = single and not flags & RENAME_EXCHANGE and attr.ino == moved
             if plain and shard_of(Ino(parent)) == shard:
@@ -619,7 +618,7 @@ class Names:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         caller: Caller | None = None,
     ) -> bool | None:  # fmt: skip
-        """See `rename`: True when it is moved."""
+        """Non-blocking form of `rename`; returns True on success."""
         op = meta.Rename(
             parent=parent, name=name, new_parent=new_parent, new_name=new_name, flags=flags,
             caller=caller,
@@ -627,9 +626,9 @@ class Names:
         return self._unless_not_empty(self.client.local.try_rename, op)
 
     async def _find(self, parent: int, name: bytes) -> int | None:
-        known = self.client.cache.name(parent, name)
-        if known is not None:
-            return known.ino or None
+        cached = self.client.cache.name(parent, name)
+        if cached is not None:
+            return cached.ino or None
         try:
             return (await self._lookup(parent, name))[0]
         except FsError as error:
@@ -660,16 +659,16 @@ class Names:
         if file is not None and file.opens and not file.pinned:
             try:
                 await self.client.pin(ino, self.client.deadline())
-            except FsError as error:  # an open that is still under way meets the same error
+            except FsError as error:  # an open in progress gets the same error
                 if not is_gone(error):
                     raise
 
     async def _unlinked(self, attr: Attr) -> None:
-        """Deal with a file that the shard has taken a name from, if that was its last."""
+        """Drop the dirty data of a file that lost its last link, or pin the file if it is open."""
         file = self.client.inodes.file(attr.ino)
         if attr.nlink == 0 and file is not None:
             self.client.unlinked.removed(file)
-            await self._pin_if_open(attr.ino)  # the name may have led to another file before
+            await self._pin_if_open(attr.ino)  # the entry may have referred to another file before
 
 
 def is_gone(error: BaseException) -> bool:

@@ -1,15 +1,15 @@
-"""Inode numbers as a gateway sees them: of the present, and of every snapshot.
+"""Encodes the inode numbers that gateways see for inodes in snapshots.
 
-An inode of a snapshot has a number of its own, the same on every mount and for ever:
+An inode in a snapshot has its own number, which is permanent and the same on every mount:
 
     bit 63       set
-    bits 62..51  slot: the snapshot's epoch modulo 4096; the root group gives none in use, nor 0
+    bits 62..51  slot: the snapshot's epoch modulo 4096; the root group skips 0 and slots in use
     bits 50..39  shard
     bit 38       set for a local snapshot; those have 4096 slots of their own, numbered from 4096
     bits 37..0   serial
 
-Slot 0 is `.snapshots` itself, as it is seen in the directory whose shard and serial follow. Shards
-are far from 2^38 inodes; one beyond cannot be looked at in a snapshot.
+Slot 0 is the `.snapshots` entry of the directory with that shard and serial. Shards stay far below
+2^38 inodes; an inode with a higher serial is inaccessible in snapshots.
 """
 
 from __future__ import annotations
@@ -28,37 +28,39 @@ _SHARD_MASK = (1 << 12) - 1
 
 
 def seen_in(slot: int, ino: int) -> int:
-    """Give the number of an inode in a snapshot. Raises EOVERFLOW."""
+    """Return the number of an inode within a snapshot. Raises EOVERFLOW."""
     serial = serial_of(Ino(ino))
     if serial >> _SERIAL_BITS:
-        raise FsError(errno.EOVERFLOW, f"inode {ino} has too high a number for snapshots")
+        raise FsError(
+            errno.EOVERFLOW, f"inode {ino}: the number is too large for access through a snapshot"
+        )
     local, slot = divmod(slot, SLOTS)
     return PAST | slot << 51 | shard_of(Ino(ino)) << _SHARD_SHIFT | local << _SERIAL_BITS | serial
 
 
 def slot_of_epoch(epoch: int) -> int:
-    """Give the slot of a snapshot."""
+    """Return the inode-number slot of the snapshot with this epoch."""
     return epoch % SLOTS + (SLOTS if is_local(epoch) else 0)
 
 
 def refuse(*inos: int) -> None:
-    """Refuse a change of what is not of the present. Raises EROFS."""
+    """Raise EROFS if any of the inodes belongs to a snapshot."""
     if any(ino >= PAST for ino in inos):
-        raise FsError(errno.EROFS, "snapshots do not change")
+        raise FsError(errno.EROFS, "snapshots are read-only")
 
 
 def slot_of(number: int) -> int:
-    """Give the snapshot's slot in a number of `seen_in`."""
+    """Return the snapshot slot encoded in an inode number."""
     return (number >> 51 & (SLOTS - 1)) + (number >> _SERIAL_BITS & 1) * SLOTS
 
 
 def of_present(number: int, site: int) -> int:
-    """Give the inode that a number of `seen_in` means, in the present's numbers."""
+    """Return the live inode number that corresponds to a snapshot inode number."""
     shard = number >> _SHARD_SHIFT & _SHARD_MASK
     return site << (SERIAL_BITS + 12) | shard << SERIAL_BITS | number & ((1 << _SERIAL_BITS) - 1)
 
 
 def identity(number: int) -> tuple[int, int]:
-    """Name an inode, of whatever snapshot or none."""
+    """Return (shard, serial), which identifies an inode across snapshots and the live tree."""
     ino = of_present(number, 0) if number >= PAST else number
     return shard_of(Ino(ino)), serial_of(Ino(ino))

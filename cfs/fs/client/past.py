@@ -1,9 +1,9 @@
-"""What snapshots show, as one client sees it: names, attributes, extents. Nothing here changes.
+"""Read-only access to the directory entries, attributes and extents in snapshots.
 
-Every directory has a `.snapshots`, which no listing shows: in it lies every snapshot that has the
-directory, under its name. What is learnt of a snapshot stays true, so it is kept without a lease,
-within bounds. Which snapshots there are is asked of the root leader whenever `.snapshots` is looked
-at; one that is gone shows as ESTALE.
+Every directory has an unlisted `.snapshots` entry that contains, by name, each snapshot that
+includes the directory. Snapshots are immutable, so their metadata is cached without leases, up to a
+limit. The list of snapshots is fetched from the root leader on each access to `.snapshots`. Access
+to a deleted snapshot fails with ESTALE.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from cfs.fs.client.shards.router import Router
 ATTRS_MAX = 32_768
 NAMES_MAX = 65_536
 LAYOUT_BYTES = 64 << 20
-"""Of a file, asked for at once."""
+"""Length of the file range covered by one layout request."""
 DEPTH_MAX = 4096
 
 
 class PastFile:
-    """An open file of a snapshot, in the place of a `File`."""
+    """An open file in a snapshot; stands in for `File`."""
 
     error = None
     error_count = 0
@@ -52,7 +52,7 @@ class PastFile:
 
 
 class Past:
-    """The snapshots, through the eyes of one client."""
+    """Reads and caches snapshot metadata for one client."""
 
     def __init__(self, router: Router, deadline: Callable[[], float]) -> None:
         self._router = router
@@ -66,31 +66,31 @@ class Past:
     # --- snapshots
 
     async def snapshots(self) -> tuple[Snapshot, ...]:
-        """Give every snapshot there is now."""
+        """Fetch the current list of snapshots."""
         reply: GetSnapshotsReply = await self._router.ask(
             ROOT_GROUP, "root.snapshots", GetSnapshots(), deadline=self._deadline()
         )
         epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
         if any(epochs.get(slot, epoch) != epoch for slot, epoch in self._epochs.items()):
-            self._attrs.clear()  # a slot was given anew
+            self._attrs.clear()  # a slot was reused
             self._names.clear()
             self._inside.clear()
         self._epochs = epochs
         return reply.snapshots
 
     async def epoch(self, number: int) -> int:
-        """Give the epoch of the snapshot that a number is of. Raises ESTALE."""
+        """Return the epoch of the snapshot that an inode number belongs to. Raises ESTALE."""
         slot = slot_of(number)
         if slot not in self._epochs:
             await self.snapshots()
         if slot not in self._epochs:
-            raise FsError(errno.ESTALE, "the snapshot is gone")
+            raise FsError(errno.ESTALE, "the snapshot has been deleted")
         return self._epochs[slot]
 
     # --- names and attributes
 
     def door(self, directory: Attr) -> Attr:
-        """Show `.snapshots` in a directory of the present."""
+        """Return the attributes of a live directory's `.snapshots` entry."""
         return msgspec.structs.replace(
             directory,
             ino=seen_in(0, directory.ino),
@@ -102,97 +102,97 @@ class Past:
         )
 
     async def attr(self, number: int) -> Attr:
-        """Give attributes of what a snapshot shows. Raises ENOENT, ESTALE."""
-        known = self._attrs.get(number)
-        if known is not None:
-            return known
+        """Return the attributes of an inode in a snapshot. Raises ENOENT, ESTALE."""
+        cached = self._attrs.get(number)
+        if cached is not None:
+            return cached
         request = meta.GetAttr(shard=0, session=0, ino=0)
-        reply: meta.GetAttrReply = await self._ask("meta.getattr", number, request)
-        return self._learn(slot_of(number), reply.attr)
+        reply: meta.GetAttrReply = await self._call("meta.getattr", number, request)
+        return self._cache_attr(slot_of(number), reply.attr)
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         """Find a name in a snapshot, or a snapshot in `.snapshots`. Raises ENOENT."""
         if not slot_of(parent):
-            return await self._enter(parent, name)
-        known = self._names.get((parent, name))
-        if known is None:
+            return await self._lookup_snapshot(parent, name)
+        number = self._names.get((parent, name))
+        if number is None:
             request = Lookup(shard=0, session=0, parent=0, name=name, lease=False)
-            reply: meta.LookupReply = await self._ask("meta.lookup", parent, request)
+            reply: meta.LookupReply = await self._call("meta.lookup", parent, request)
             if reply.entry is None:
                 raise FsError(errno.ENOENT)
             slot = slot_of(parent)
-            known = seen_in(slot, reply.entry.ino)
-            self._keep_name(parent, name, known)
+            number = seen_in(slot, reply.entry.ino)
+            self._cache_name(parent, name, number)
             if reply.entry.attr is not None:
-                return self._learn(slot, reply.entry.attr)
-        return await self.attr(known)
+                return self._cache_attr(slot, reply.entry.attr)
+        return await self.attr(number)
 
     async def listing(self, number: int, cookie: int, limit: int) -> list[Listed]:
         """List a directory of a snapshot, or the snapshots in `.snapshots`."""
         if not slot_of(number):
-            return await self._doors(number, cookie, limit)
+            return await self._list_snapshots(number, cookie, limit)
         request = meta.ReadDir(shard=0, session=0, ino=0, cookie=cookie, limit=limit, lease=False)
-        reply: meta.ReadDirReply = await self._ask("meta.readdir", number, request)
+        reply: meta.ReadDirReply = await self._call("meta.readdir", number, request)
         slot = slot_of(number)
         page: list[Listed] = []
         for entry in reply.entries:
             ino = seen_in(slot, entry.ino)
-            self._keep_name(number, entry.name, ino)
-            attr = self._learn(slot, entry.attr) if entry.attr else await self.attr(ino)
+            self._cache_name(number, entry.name, ino)
+            attr = self._cache_attr(slot, entry.attr) if entry.attr else await self.attr(ino)
             page.append(Listed(entry.name, ino, entry.kind, entry.cookie, attr))
         return page
 
     async def xattr(self, number: int, name: bytes) -> bytes:
-        """Give an extended attribute. Raises ENODATA."""
+        """Return an extended attribute of an inode in a snapshot. Raises ENODATA."""
         if not slot_of(number):
             raise FsError(errno.ENODATA)
         request = meta.GetXattr(shard=0, session=0, ino=0, name=name)
-        reply: meta.XattrReply = await self._ask("meta.getxattr", number, request)
+        reply: meta.XattrReply = await self._call("meta.getxattr", number, request)
         return reply.value
 
     async def xattr_names(self, number: int) -> frozenset[bytes]:
-        """Give the names of all extended attributes."""
+        """Return the xattr names of an inode in a snapshot."""
         if not slot_of(number):
             return frozenset()
         request = meta.ListXattr(shard=0, session=0, ino=0)
-        reply: meta.XattrReply = await self._ask("meta.listxattr", number, request)
+        reply: meta.XattrReply = await self._call("meta.listxattr", number, request)
         return frozenset(reply.names)
 
-    # --- bytes
+    # --- extents
 
     async def tiles(self, file: PastFile, offset: int, stop: int) -> list[Extent]:
-        """Give the extents of a range that lies within the file, some on both sides too."""
-        async with file.asking:  # the kernel reads ahead: several want the same at once
+        """Return the untrimmed extents that overlap a range within the file."""
+        async with file.asking:  # kernel readahead sends concurrent reads of one layout
             if not file.start <= offset < stop <= file.stop:
                 file.tiles, file.stop = await self._tiles(file.ino, offset, stop)
                 file.start = offset
         return [t for t in file.tiles if t.offset < stop and t.offset + t.length > offset]
 
     async def _tiles(self, number: int, offset: int, stop: int) -> tuple[list[Extent], int]:
-        """Ask for the extents from `offset` to `stop` at least; give them and where they end."""
+        """Fetch extents covering at least `[offset, stop)`; return them and their end offset."""
         end = offset + max(stop - offset, LAYOUT_BYTES)
         tiles: list[Extent] = []
         at = offset
         while at < stop:
             request = meta.Layout(shard=0, session=0, ino=0, offset=at, length=end - at)
-            reply: meta.LayoutReply = await self._ask("meta.layout", number, request)
-            known = tiles[-1].offset + tiles[-1].length if tiles else 0
-            tiles += [e for e in reply.extents if e.offset >= known]
+            reply: meta.LayoutReply = await self._call("meta.layout", number, request)
+            covered = tiles[-1].offset + tiles[-1].length if tiles else 0
+            tiles += [e for e in reply.extents if e.offset >= covered]
             at = max(reply.end, at + 1)
         return tiles, at
 
     async def layout(self, number: int, request: meta.Layout) -> meta.LayoutReply:
-        """Ask for extents; shard, inode and snapshot are filled in."""
-        reply: meta.LayoutReply = await self._ask("meta.layout", number, request)
+        """Send a layout request, filling in the shard, inode and snapshot."""
+        reply: meta.LayoutReply = await self._call("meta.layout", number, request)
         return reply
 
     def present(self, number: int) -> int:
-        """Give the inode that a number means, in the present's numbers."""
+        """Return the live inode number that corresponds to a snapshot inode number."""
         return of_present(number, self._site())
 
-    # --- inside
+    # --- internals
 
-    async def _ask(self, method: str, number: int, request: Any) -> Any:
+    async def _call(self, method: str, number: int, request: Any) -> Any:
         ino = of_present(number, self._site())
         shard = shard_of(Ino(ino))
         fields = {"shard": shard, "snapshot": await self.epoch(number)}
@@ -200,28 +200,28 @@ class Past:
         request = msgspec.structs.replace(request, **fields)
         return await self._router.ask(group_of(shard), method, request, deadline=self._deadline())
 
-    async def _enter(self, door: int, name: bytes) -> Attr:
+    async def _lookup_snapshot(self, snapdir: int, name: bytes) -> Attr:
         for snapshot in await self.snapshots():
             if snapshot.name.encode() == name:
-                found = await self._seen_through(door, snapshot)
-                if found is not None:
-                    return found
+                attr = await self._directory_in(snapdir, snapshot)
+                if attr is not None:
+                    return attr
         raise FsError(errno.ENOENT)
 
-    async def _doors(self, door: int, cookie: int, limit: int) -> list[Listed]:
+    async def _list_snapshots(self, snapdir: int, cookie: int, limit: int) -> list[Listed]:
         page: list[Listed] = []
         for snapshot in await self.snapshots():
-            at = snapshot.epoch + 2  # above what stands for `.` and `..`
+            at = snapshot.epoch + 2  # above the cookies of `.` and `..`
             if at <= cookie or len(page) >= limit:
                 continue
-            found = await self._seen_through(door, snapshot)
-            if found is not None:
-                page.append(Listed(snapshot.name.encode(), found.ino, stat.S_IFDIR, at, found))
+            attr = await self._directory_in(snapdir, snapshot)
+            if attr is not None:
+                page.append(Listed(snapshot.name.encode(), attr.ino, stat.S_IFDIR, at, attr))
         return page
 
-    async def _seen_through(self, door: int, snapshot: Snapshot) -> Attr | None:
-        """Give the directory of a `.snapshots` as a snapshot shows it, if it does."""
-        ino = of_present(door, self._site())
+    async def _directory_in(self, snapdir: int, snapshot: Snapshot) -> Attr | None:
+        """Return a snapshot's version of the parent of `.snapshots`, if the snapshot has it."""
+        ino = of_present(snapdir, self._site())
         if ino == ROOT_INO and snapshot.path == "/" and snapshot.name.startswith(OF_FAILBACK):
             ino = snapshot.scope
         number = seen_in(slot_of_epoch(snapshot.epoch), ino)
@@ -236,12 +236,12 @@ class Past:
         return attr if attr.nlink else None
 
     async def _within(self, number: int, scope: int) -> bool:
-        """Tell whether a directory lies in the subtree of `scope`, in its snapshot."""
+        """Return whether a directory is below `scope` in its snapshot."""
         if scope == ROOT_INO:
             return True
-        known = self._inside.get((number, scope))
-        if known is not None:
-            return known
+        cached = self._inside.get((number, scope))
+        if cached is not None:
+            return cached
         inside, at = False, number
         for _ in range(DEPTH_MAX):
             ino = of_present(at, self._site())
@@ -254,17 +254,17 @@ class Past:
         self._inside[number, scope] = inside
         return inside
 
-    def _learn(self, slot: int, attr: Attr) -> Attr:
+    def _cache_attr(self, slot: int, attr: Attr) -> Attr:
         number = seen_in(slot, attr.ino)
-        shown = msgspec.structs.replace(
+        mapped = msgspec.structs.replace(
             attr, ino=number, parent=seen_in(slot, attr.parent) if attr.parent else 0
         )
         if len(self._attrs) >= ATTRS_MAX:
             self._attrs.pop(next(iter(self._attrs)))
-        self._attrs[number] = shown
-        return shown
+        self._attrs[number] = mapped
+        return mapped
 
-    def _keep_name(self, parent: int, name: bytes, number: int) -> None:
+    def _cache_name(self, parent: int, name: bytes, number: int) -> None:
         if len(self._names) >= NAMES_MAX:
             self._names.pop(next(iter(self._names)))
         self._names[parent, name] = number

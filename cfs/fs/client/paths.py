@@ -1,7 +1,7 @@
-"""Path helpers for Python: whole-path operations over the VFS, as root of the tree.
+"""Path-based convenience operations for Python callers, without permission checks.
 
-Paths are `str` or `bytes`, from the root directory; symbolic links are followed as
-path_resolution(7) says, forty of them at most.
+Paths are `str` or `bytes`, relative to the root directory. Up to 40 symbolic links are followed, as
+in path_resolution(7).
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class Paths:
         self._reader = reader
 
     async def walk(self, path: str | bytes, *, follow: bool = True) -> Attr:
-        """Give the attributes of what a path leads to. Raises ENOENT, ENOTDIR, ELOOP."""
+        """Resolve a path and return its attributes. Raises ENOENT, ENOTDIR, ELOOP."""
         parent, name = await self._resolve(os.fsencode(path), 0)
         return await self._step(parent, name, follow=follow, links=0)
 
     async def read_file(self, path: str | bytes) -> bytes:
-        """Give a whole file."""
+        """Return the entire content of a file."""
         attr = await self.walk(path)
         fh = await self._contents.open(attr.ino, os.O_RDONLY)
         try:
@@ -56,7 +56,7 @@ class Paths:
     async def write_file(
         self, path: str | bytes, data: bytes, *, mode: int = 0o644, sync: bool = False
     ) -> Attr:
-        """Replace a whole file, making it when it is not there; durable on return if `sync`."""
+        """Create or overwrite a file; with `sync`, the data is durable on return."""
         parent, name = await self._resolve(os.fsencode(path), 0)
         fh, attr = await self._contents.create_file(parent, name, mode, os.O_WRONLY | os.O_TRUNC)
         try:
@@ -70,7 +70,7 @@ class Paths:
         return await self._names.getattr(attr.ino)
 
     async def make_directories(self, path: str | bytes, mode: int = 0o755) -> Attr:
-        """Make a directory and those above it, where they are missing."""
+        """Create a directory and any missing parents."""
         attr = await self._names.getattr(ROOT_INO)
         for name in _names(os.fsencode(path)):
             try:
@@ -82,25 +82,25 @@ class Paths:
         return attr
 
     async def list_directory(self, path: str | bytes) -> list[Listed]:
-        """Give all entries of a directory."""
+        """Return all entries of a directory."""
         attr = await self.walk(path)
         return [entry async for page in self._directories.pages(attr.ino) for entry in page]
 
     async def path_of(self, ino: int) -> bytes:
-        """Give the path of a directory. Raises ENOENT when it was removed or moved meanwhile."""
+        """Return the path of a directory. Raises ENOENT if it is removed or moved meanwhile."""
         names: list[bytes] = []
         while ino != ROOT_INO:
             attr = await self._names.getattr(ino)
             pages = self._directories.pages(attr.parent, plain=True)
-            found = [one.name async for page in pages for one in page if one.ino == ino]
-            if not attr.nlink or not found:
+            matches = [entry.name async for page in pages for entry in page if entry.ino == ino]
+            if not attr.nlink or not matches:
                 raise FsError(errno.ENOENT)
-            names.append(found[0])
+            names.append(matches[0])
             ino = attr.parent
         return b"/" + b"/".join(reversed(names))
 
     async def _resolve(self, path: bytes, links: int, start: int = ROOT_INO) -> tuple[int, bytes]:
-        """Give the directory that holds the last name of a path, and that name."""
+        """Return the parent directory and last component of a path."""
         names = _names(path)
         parent = int(ROOT_INO) if path.startswith(b"/") else start
         if not names:

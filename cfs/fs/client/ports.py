@@ -1,6 +1,7 @@
-"""What a client asks of its process. The real ones are in `cfs.net`, `cfs.fs.root`, `cfs.fs.data`.
+"""The interfaces that a client needs from its host process.
 
-Tests supply their own. Only what is called here is named here.
+The implementations are in `cfs.net`, `cfs.fs.membership` and `cfs.fs.data`; tests supply their own.
+Each protocol lists only the methods that the client calls.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ class MapView(Protocol):
 
     @property
     def map(self) -> ClusterMap:
-        """The map."""
+        """The current cluster map."""
         ...
 
     async def refresh(self) -> None:
-        """Ask for a newer one. Raises Unavailable."""
+        """Fetch a newer cluster map. Raises Unavailable."""
         ...
 
 
@@ -33,81 +34,81 @@ class Uploads(Protocol):
     async def write(
         self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
-        """Make `runs` durable; one list of extents a run. Raises NoSpace."""
+        """Store `runs` durably and return one list of extents per run. Raises NoSpace."""
         ...
 
     async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
-        """Make what `feed` gives durable, telling it on the way. Raises NoSpace."""
+        """Store the data from `feed`, reporting extents as they become durable. Raises NoSpace."""
         ...
 
     def inline(self, offset: int, data: Any) -> Extent:
-        """Seal a small run into an extent that carries its bytes."""
+        """Encrypt a small amount of data into an inline extent."""
         ...
 
     def spare(self, nodes: Iterable[int]) -> None:
-        """Write to these nodes only when it cannot be done without them."""
+        """Avoid writing to these nodes unless there is no alternative."""
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Take condemned segments out of every later answer."""
+        """Stop deduplicating against segments that garbage collection has condemned."""
         ...
 
 
 class Fetches(Protocol):
-    """Turns extents into bytes."""
+    """Reads file data given its extents."""
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
-        """Give `length` bytes from `offset`; `extents` cover them. Raises Corrupt, Unavailable."""
+        """Read `length` bytes at `offset`, covered by `extents`. Raises Corrupt, Unavailable."""
         ...
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
-        """Give what `read` would, if that needs no waiting; else None."""
+        """Return the same data as `read` if it is all cached, else None."""
         ...
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:
-        """Begin to bring chunks near."""
+        """Prefetch the chunks of these extents into the cache."""
         ...
 
 
 class Kernel(Protocol):
-    """A gateway that caches below: told before a lease is given back."""
+    """A gateway's kernel cache, which is invalidated before a lease is released."""
 
     async def invalidate(self, ino: int) -> None:
-        """Return once nothing learnt of `ino`, attributes or data, is cached below."""
+        """Drop the kernel's cached attributes and data of `ino`."""
         ...
 
     async def drop_attributes(self, inos: Sequence[int]) -> None:
-        """Return once no attributes of these are cached below. Waits for nobody."""
+        """Drop the kernel's cached attributes of the inodes, without waiting on other requests."""
         ...
 
     async def let_go(self, inos: Sequence[int]) -> None:
-        """Return once nothing learnt of inodes that nobody has open counts below."""
+        """Invalidate the kernel's cache of inodes that are not open."""
         ...
 
 
 class Holder(Touching, Protocol):
-    """Who holds leases: the caches."""
+    """The owner of the caches, which the session notifies of lease changes."""
 
     def held(self, shard: int) -> list[Held]:
         """List the leases held in a shard."""
         ...
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Drop what was learnt under the leases on `inos`, except pins."""
+        """Drop the state cached under the lost leases on `inos`, except pins."""
         ...
 
     def expired(self, shard: int) -> None:
-        """Drop everything learnt from a shard; pins are to be asked for again."""
+        """Drop all state cached from a shard; pins must be requested again."""
         ...
 
     async def reopened(self, shard: int) -> None:
-        """Ask for pins again: the shard's session is usable after `expired`."""
+        """Request pins again, now that the shard's expired session has been reopened."""
         ...
 
     def pinned(self, ino: int) -> bool:
-        """Tell whether an open file needs the inode."""
+        """Return whether the inode is open on this client."""
         ...
 
     def abandoned(self, op: Any) -> None:
-        """Forget what an own operation made stale that took effect when nobody waited for it."""
+        """Invalidate state changed by an operation whose caller stopped waiting for the reply."""
         ...

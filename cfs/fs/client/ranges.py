@@ -1,11 +1,11 @@
-"""The operations on ranges of open files: allocating, punching, seeking, copying.
+"""Range operations on open files: `fallocate`, `lseek` and `copy_file_range`.
 
-A short hole is buffered like written bytes, a short copy is read and written. What else changes a
-file here goes to its shard at once, under the WRITE lease and in order with the file's commits:
-everything written before is committed first, what is written meanwhile lies above.
+A short hole is buffered like a write, and a short copy is done by reading and writing. Other
+changes go to the shard immediately, under the WRITE lease and ordered with the file's commits:
+earlier writes are committed first, and concurrent writes apply on top.
 
-Copying within a shard is the shard's; from a snapshot, or from one shard to another, it shares the
-bytes: the target's extents name the same segments, which only small inline pieces do not have.
+The shard performs copies within a shard. For a copy from a snapshot or another shard, the client
+commits extents that refer to the same segments; only small inline extents are duplicated.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from cfs.fs.client.reader import Reader
 from cfs.fs.client.snapshots import Snapshots
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
-"""Of `linux/falloc.h`."""
+"""The `fallocate` mode flags, from `linux/falloc.h`."""
 COPY_BYTES_MAX = 256 << 20
-"""One copy by reference; a quarter of it when that is too many extents for one entry."""
+"""Maximum bytes per copy by reference; quartered if the extents overflow one log entry."""
 COPY_PIECE = 1 << 20
 COPY_SLOW_MAX = 16 << 20
-"""One call that copies bytes ends after that many: it may be long."""
+"""Maximum bytes that one call copies by reading and writing, to limit its duration."""
 SHARE_BYTES_MAX = 64 << 20
-"""Shared in one commit from elsewhere, at most; a layout reply bounds it too."""
+"""Maximum bytes per commit when copying from a snapshot or another shard."""
 SEEK_WINDOW = 64 << 20
 SEEK_BLOCK = 4096
-"""Data begin and end with one: local file systems allocate no less, and programs count on it."""
+"""Granularity of SEEK_DATA and SEEK_HOLE; programs expect whole blocks, as on local disks."""
 
 
 class Ranges:
@@ -63,17 +63,17 @@ class Ranges:
         self._contents = contents
         self._handles = contents.handles
         self._reader = reader
-        self._past = snapshots.past
+        self._snapshot_view = snapshots.past
 
     # --- allocating and punching
 
     async def fallocate(self, fh: int, mode: int, offset: int, length: int) -> None:
-        """Extend, punch or zero a range, as the system call of that name.
+        """Extend a file, or punch or zero a range, like the Linux system call.
 
-        Space is not reserved: what would not fit now is refused, but a later write may still meet
-        ENOSPC. `mode` 0 extends the file, KEEP_SIZE alone changes nothing, PUNCH_HOLE | KEEP_SIZE
-        and ZERO_RANGE (| KEEP_SIZE) make a hole. As durable as a write. Raises EBADF, EINVAL,
-        EFBIG, ENOSPC, EOPNOTSUPP.
+        Space is not reserved: a request that does not fit now is refused, but a later write may
+        still fail with ENOSPC. `mode` 0 extends the file, KEEP_SIZE alone changes nothing, and
+        PUNCH_HOLE | KEEP_SIZE and ZERO_RANGE (| KEEP_SIZE) create a hole. The change is as durable
+        as a write. Raises EBADF, EINVAL, EFBIG, ENOSPC, EOPNOTSUPP.
         """
         handle = self._handles.handle(fh)
         file = handle.file
@@ -109,17 +109,17 @@ class Ranges:
     async def _check_space(self, count: int) -> None:
         space = self.client.space
         if count > 0 and not space.admits(count) and not await space.check(count):
-            raise FsError(errno.ENOSPC, f"there is no room for {count} bytes")
+            raise FsError(errno.ENOSPC, f"not enough free space for {count} bytes")
 
     async def _punch(self, file: File, mode: int, offset: int, stop: int) -> bool:
-        """Buffer what `fallocate` makes; False: it is long, or there is no room for more."""
+        """Buffer a hole for `fallocate`; return False if it is too long or cannot be buffered."""
         client = self.client
         if stop - offset > HOLE_BYTES_MAX:
             return False
         deadline = client.deadline()
         await client.session.ensure(file.inode.shard, deadline)
         await client.ownership.acquire(file, deadline)
-        await self._reader.tiles(file, offset, stop)  # known, they tell what a hole frees
+        await self._reader.tiles(file, offset, stop)  # needed to compute the space that is freed
         if file.stream is not None or not self._contents.may_write(file, offset, stop - offset):
             return False
         file.check_write(appends=not mode)
@@ -135,7 +135,7 @@ class Ranges:
     # --- seeking
 
     async def lseek(self, fh: int, offset: int, whence: int) -> int:
-        """Find data or a hole (SEEK_DATA, SEEK_HOLE) from `offset`, unwritten bytes too.
+        """Find the next data or hole (SEEK_DATA, SEEK_HOLE), including uncommitted writes.
 
         A block (`SEEK_BLOCK`) with any data is data.
 
@@ -147,17 +147,17 @@ class Ranges:
         if offset < 0:
             raise FsError(errno.ENXIO)
         if file.ino >= PAST:
-            return await self._seek_past(cast("PastFile", file), offset, whence)
+            return await self._seek_in_snapshot(cast("PastFile", file), offset, whence)
         while True:
             if file.unclean:
                 await self.client.ownership.sure(file, self.client.deadline())
             seen = file.changes
-            found = await self._seek(file, offset, data=whence == os.SEEK_DATA)
+            position = await self._seek(file, offset, data=whence == os.SEEK_DATA)
             if file.changes == seen:
                 break
-        if found is None:
+        if position is None:
             raise FsError(errno.ENXIO)
-        return found
+        return position
 
     async def _seek(self, file: File, offset: int, *, data: bool) -> int | None:
         at = _block_of(offset)
@@ -177,13 +177,13 @@ class Ranges:
                 return max(at, offset)
             at = max(at, stop)
 
-    async def _seek_past(self, file: PastFile, offset: int, whence: int) -> int:
-        size = (await self._past.attr(file.ino)).size
+    async def _seek_in_snapshot(self, file: PastFile, offset: int, whence: int) -> int:
+        size = (await self._snapshot_view.attr(file.ino)).size
         if offset >= size:
             raise FsError(errno.ENXIO)
         wanted, at = whence == os.SEEK_HOLE, offset
         while at < size:
-            for tile in await self._past.tiles(file, at, min(size, at + SEEK_WINDOW)):
+            for tile in await self._snapshot_view.tiles(file, at, min(size, at + SEEK_WINDOW)):
                 if (tile.kind is ExtentKind.HOLE) == wanted:
                     return max(offset, tile.offset)
                 at = tile.offset + tile.length
@@ -196,11 +196,11 @@ class Ranges:
     async def copy_file_range(
         self, fh_in: int, offset_in: int, fh_out: int, offset_out: int, length: int, flags: int = 0
     ) -> int:
-        """Copy up to `length` bytes; give how many, 0 at the end of the source.
+        """Copy up to `length` bytes; return the count, or 0 at the end of the source.
 
-        By reference, durable on return; a short range, and what cannot be shared, is read and
-        buffered as by `write`, some 16 MiB a call. Raises EBADF, EINVAL (flags, overlap, no file),
-        EISDIR, EFBIG, and what `read` and `write` raise.
+        The copy is by reference and durable on return. Short ranges and data that cannot be shared
+        are read and buffered as by `write`, up to 16 MiB per call. Raises EBADF, EINVAL (flags,
+        overlap, not a regular file), EISDIR, EFBIG, and the errors of `read` and `write`.
         """
         source, target = self._handles.handle(fh_in), self._handles.handle(fh_out)
         if flags or min(offset_in, offset_out, length) < 0:
@@ -211,15 +211,15 @@ class Ranges:
         length = await self._copyable(source, offset_in, target, offset_out, length)
         if not length:
             return 0
-        near = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
-        share = self._share if near and source.file.ino < PAST else self._lay
+        same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
+        share = self._share if same_shard and source.file.ino < PAST else self._share_remote
         done = await share(source.file, offset_in, target.file, offset_out, length)
         return done or await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
 
     async def _copyable(
         self, source: Handle, start: int, target: Handle, to: int, length: int
     ) -> int:
-        """Give how much of what is asked for there is to copy. Raises as `copy_file_range`."""
+        """Return `length` clamped to the source's size. Raises as `copy_file_range`."""
         size = await self._size(source.file.ino)
         await self._size(target.file.ino)
         length = min(length, size - start)
@@ -237,7 +237,7 @@ class Ranges:
         return attr.size
 
     async def _share(self, source: File, start: int, file: File, to: int, length: int) -> int:
-        """Copy by reference; give how many bytes: short where bytes must be copied instead."""
+        """Copy by reference within a shard; return the byte count, which may be short."""
         client = self.client
         done, piece = 0, COPY_BYTES_MAX
         while length - done > client.limits.copied:
@@ -265,7 +265,7 @@ class Ranges:
         else:
             await self._reader.tiles(
                 source, start, start + 1
-            )  # what others have written is committed
+            )  # forces other clients to commit their writes
 
         def operation() -> CopyRange:
             return CopyRange(
@@ -276,23 +276,29 @@ class Ranges:
         attrs = await self._change(file, operation)
         return max(0, min(length, attrs[1].size - start))
 
-    async def _lay(self, source: File, start: int, file: File, to: int, length: int) -> int:
-        """Share the bytes that a snapshot or another shard has; give how many."""
+    async def _share_remote(
+        self, source: File, start: int, file: File, to: int, length: int
+    ) -> int:
+        """Copy by reference from a snapshot or another shard; return the byte count."""
         done = 0
         while length - done > self.client.limits.copied:
-            shared = await self._lay_once(source, start + done, file, to + done, length - done)
+            shared = await self._share_remote_once(
+                source, start + done, file, to + done, length - done
+            )
             if not shared:
                 break
             done += shared
         return done
 
-    async def _lay_once(self, source: File, start: int, file: File, to: int, length: int) -> int:
-        """Share the bytes that one layout reply tells of; give how many, 0 if it cannot be."""
+    async def _share_remote_once(
+        self, source: File, start: int, file: File, to: int, length: int
+    ) -> int:
+        """Copy the extents of one layout reply by reference; return the byte count, or 0."""
         client = self.client
         stop = start + min(length, SHARE_BYTES_MAX)
         if source.ino >= PAST:
             request = meta.Layout(shard=0, session=0, ino=0, offset=start, length=stop - start)
-            reply = await self._past.layout(source.ino, request)
+            reply = await self._snapshot_view.layout(source.ino, request)
         else:
             if source.unclean:
                 await client.writeback.flush(source, client.deadline())
@@ -331,14 +337,14 @@ class Ranges:
             done += await self._contents.write(fh_out, offset_out + done, data)
         return done
 
-    # --- inside
+    # --- internals
 
     async def _change(
         self, file: File, operation: Callable[[], meta.Commit | CopyRange | None]
     ) -> tuple[Attr, ...]:
-        """Change the file in its shard, after everything written to it before.
+        """Apply a data operation in the file's shard, ordered after all earlier writes.
 
-        `operation` is asked once the lease is held and may say that nothing is to be done.
+        `operation` is called once the lease is held, and returns None if there is nothing to do.
         """
         client = self.client
         while True:
@@ -361,7 +367,7 @@ class Ranges:
                 except FsError as error:
                     if error.errno != errno.ESTALE:
                         raise
-                    client.cache.forget(file.ino)  # the lease is gone: take it again
+                    client.cache.forget(file.ino)  # the lease was lost; acquire it again
 
     async def _apply(
         self, file: File, op: meta.Commit | CopyRange, deadline: float
@@ -386,7 +392,7 @@ class Ranges:
 
 
 def _moved(extent: Extent, start: int, stop: int, shift: int) -> Extent:
-    """Cut an extent to a range and move it to where it goes, its sealed bytes with it."""
+    """Trim an extent to a range and shift its offset, keeping any inline data."""
     cut = extents.cut(extent, max(extent.offset, start), min(extent.offset + extent.length, stop))
     return msgspec.structs.replace(
         cut, offset=cut.offset + shift, inline=extent.inline, inline_id=0
@@ -405,7 +411,7 @@ def _block_of(offset: int) -> int:
 
 
 def _data_spans(tiles: list[Extent], file: File, start: int, stop: int) -> list[tuple[int, int]]:
-    """List what is data of `[start, stop)`, committed or not, in order, joined."""
+    """Return the merged data ranges in `[start, stop)`, committed or not, in order."""
     for layer in (file.flushing, file.dirty):
         if layer:
             over = [

@@ -1,4 +1,4 @@
-"""Reading open files: committed extents under dirty bytes, and what snapshots show."""
+"""Reads open files, live or in snapshots, overlaying dirty data on committed extents."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from cfs.fs.client.past import PastFile
 from cfs.fs.client.snapshots import Snapshots
 
 FETCH_PAUSE_S = 0.2
-"""Between attempts to read what too few storage nodes have at the moment."""
+"""Delay between read attempts while too few storage nodes are available."""
 STREAM_BYTES_MIN = 128 << 10
-"""Reads this long that lie close together are a stream: the kernel's own end in any order."""
-PAST_AHEAD_BYTES = 8 << 20
-"""Brought near ahead of who reads a file of a snapshot from end to end."""
+"""Nearby reads of this size count as sequential: kernel readahead completes out of order."""
+SNAPSHOT_READAHEAD_BYTES = 8 << 20
+"""Readahead window for sequential reads of a file in a snapshot."""
 
 Pieces = list[tuple[int, bytes]]
-"""Uncommitted bytes and where they are."""
+"""Uncommitted data as (offset, bytes) pairs."""
 
 
 class Reader:
@@ -40,16 +40,16 @@ class Reader:
         self.client = client
         self._names = names
         self._handles = handles
-        self._past = snapshots.past
+        self._snapshot_view = snapshots.past
         self._siblings = Siblings(client)
         client.ownership.begun = self._siblings.take
 
     async def read(self, fh: int, offset: int, length: int) -> bytes:
-        """Give up to `length` bytes from `offset`; fewer only at the end of the file."""
+        """Read up to `length` bytes at `offset`; the result is short only at end of file."""
         handle = self._handles.handle(fh)
         file = handle.file
         if file.ino >= PAST:
-            return await self._read_past(cast("PastFile", file), offset, length)
+            return await self._read_in_snapshot(cast("PastFile", file), offset, length)
         if not offset:
             self._siblings.reading(file)
         missing = 0
@@ -59,7 +59,7 @@ class Reader:
             seen = file.changes
             tiles, attr = await self.tiles(file, offset, offset + length)
             if file.changes != seen:
-                continue  # what was dirty may be in neither: committed after the shard answered
+                continue  # data committed after the reply is neither dirty nor in `tiles`
             span = _Span(file, attr, tiles, offset, length)
             try:
                 data = await self._fetch(tiles, offset, span.stored)
@@ -67,29 +67,29 @@ class Reader:
                 missing += 1
                 if missing > 1:
                     raise
-                file.tiles_epoch = -1  # packed or compacted meanwhile: ask where the bytes are now
+                file.tiles_epoch = -1  # packed or compacted meanwhile: fetch the layout again
             else:
-                return self._answer(handle, attr, span, data)
+                return self._finish_read(handle, attr, span, data)
 
     def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
-        """See `read`."""
+        """Non-blocking form of `read`."""
         handle = self._handles.handle(fh)
         file = handle.file
         attr = self.client.cache.attr(file.ino)
         if attr is None or file.suspect:
             return None
-        tiles = _known_tiles(file, attr, offset, offset + length)
+        tiles = _cached_tiles(file, attr, offset, offset + length)
         if tiles is None:
             return None
         span = _Span(file, attr, tiles, offset, length)
         data = self.client.fetches.cached(tiles, offset, span.stored) if span.stored else b""
-        return None if data is None else self._answer(handle, attr, span, data)
+        return None if data is None else self._finish_read(handle, attr, span, data)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
-        """Read as `read`; fewer bytes only where the file ends on return.
+        """Read like `read`, but include data that is appended during the call.
 
-        What was appended while the rest was fetched comes too: a kernel that is told the new size
-        first would fill what it lacks up with zeroes.
+        The result is short only if the file ends there on return. A kernel that has already seen
+        the new size would pad a short read with zeroes.
         """
         file = self._handles.handle(fh).file
         data = await self.read(fh, offset, length)
@@ -116,18 +116,18 @@ class Reader:
                         raise
                 await trio.sleep(FETCH_PAUSE_S)
 
-    # --- where the bytes are
+    # --- layouts
 
     async def tiles(self, file: File, offset: int, stop: int) -> tuple[list[Extent], Attr]:
-        """Give committed extents over a range (less where the file ends) and the attributes."""
+        """Return the committed extents of a range, up to end of file, and the attributes."""
         client = self.client
         attr = client.cache.attr(file.ino)
         if attr is not None:
-            known = _known_tiles(file, attr, offset, stop)
-            if known is None and await file.inode.arrived():
+            cached = _cached_tiles(file, attr, offset, stop)
+            if cached is None and await file.inode.arrived():
                 return await self.tiles(file, offset, stop)
-            if known is not None:
-                return known, attr
+            if cached is not None:
+                return cached, attr
         start, length = file.missing_range(offset, stop, client.limits.layout)
         lease = 0 if file.inode.recall is not None else Lease.READ
         tiles, attr = await self.layout(file, start, length, lease, stop)
@@ -136,7 +136,7 @@ class Reader:
     async def layout(
         self, file: File, offset: int, length: int, lease: int, stop: int | None = None
     ) -> tuple[list[Extent], Attr]:
-        """Ask the shard for extents, attributes and leases."""
+        """Fetch a file's extents, attributes and leases from its shard."""
         client = self.client
         tiles: list[Extent] = []
         at = offset
@@ -171,25 +171,25 @@ class Reader:
         else:
             await client.pin(file.ino, client.deadline())
 
-    # --- the end of a read
+    # --- completing a read
 
-    def _answer(self, handle: Handle, attr: Attr, span: _Span, stored: bytes) -> bytes:
-        """Give the bytes of a read; move the access time, and read ahead of a stream."""
+    def _finish_read(self, handle: Handle, attr: Attr, span: _Span, stored: bytes) -> bytes:
+        """Assemble a read's result, update the atime, and start readahead if sequential."""
         file, offset, stop = handle.file, span.offset, span.stop
         if stop <= offset:
             return b""
         if not handle.flags & os.O_NOATIME:
             self.client.access_times.note(file.inode, attr, file.mtime_ns)
-        apart = abs(offset - file.next_offset)
-        if not apart or (stop - offset >= STREAM_BYTES_MIN and apart <= file.window // 2):
+        distance = abs(offset - file.next_offset)
+        if not distance or (stop - offset >= STREAM_BYTES_MIN and distance <= file.window // 2):
             file.next_offset = max(stop, file.next_offset)
             self._read_ahead(file, file.next_offset, span.size)
         else:
             file.next_offset = stop
-            if apart > file.window:
+            if distance > file.window:
                 file.window = 0
-        whole = not span.pieces and len(stored) == stop - offset
-        return stored if whole else _joined(stored, offset, stop, span.pieces)
+        complete = not span.pieces and len(stored) == stop - offset
+        return stored if complete else _joined(stored, offset, stop, span.pieces)
 
     def _read_ahead(self, file: File, reached: int, size: int) -> None:
         limits = self.client.limits
@@ -205,40 +205,40 @@ class Reader:
             assert self.client.nursery is not None
             self.client.nursery.start_soon(self._prefetch, tiles)
             if start < file.tiles_end - limits.readahead_max <= stop and file.tiles_end < size:
-                self.client.nursery.start_soon(self._learn_ahead, file)
+                self.client.nursery.start_soon(self._prefetch_layout, file)
 
-    async def _learn_ahead(self, file: File) -> None:
-        """Ask for the extents behind those known, before reading ahead comes to them."""
+    async def _prefetch_layout(self, file: File) -> None:
+        """Prefetch the next part of the layout before readahead reaches it."""
         if file.opens and self.client.cache.leased(file.inode):
-            with suppress(CfsError):  # the reader meets the error
+            with suppress(CfsError):  # the actual read reports the error
                 await self.tiles(file, file.tiles_end, file.tiles_end + 1)
 
     async def _prefetch(self, tiles: list[Extent]) -> None:
         try:
             await self.client.fetches.prefetch(tiles)
         except CfsError:
-            return  # whoever reads the bytes meets the error
+            return  # the actual read reports the error
 
-    # --- files of snapshots
+    # --- files in snapshots
 
-    async def _read_past(self, file: PastFile, offset: int, length: int) -> bytes:
-        attr = await self._past.attr(file.ino)
+    async def _read_in_snapshot(self, file: PastFile, offset: int, length: int) -> bytes:
+        attr = await self._snapshot_view.attr(file.ino)
         stop = min(offset + length, attr.size)
         if stop <= offset:
             return b""
-        for again in (True, False):
-            tiles = await self._past.tiles(file, offset, stop)
-            reached = _reached(tiles, offset, stop, [], stop)
+        for may_retry in (True, False):
+            tiles = await self._snapshot_view.tiles(file, offset, stop)
+            reached = _fetch_end(tiles, offset, stop, [], stop)
             try:
                 data = await self._fetch(tiles, offset, reached - offset)
-            except NotFound:  # packed or compacted meanwhile: ask where the bytes are now
+            except NotFound:  # packed or compacted meanwhile: fetch the layout again
                 file.start = file.stop = 0
-                if not again:
+                if not may_retry:
                     raise
             else:
                 break
         if offset == file.next_offset and stop < attr.size:
-            ahead = [t for t in file.tiles if stop <= t.offset < stop + PAST_AHEAD_BYTES]
+            ahead = [t for t in file.tiles if stop <= t.offset < stop + SNAPSHOT_READAHEAD_BYTES]
             assert self.client.nursery is not None
             self.client.nursery.start_soon(self._prefetch, ahead)
         file.next_offset = stop
@@ -246,7 +246,7 @@ class Reader:
 
 
 class _Span:
-    """One read, at the moment at which it takes effect: `[offset, stop)` of a file of `size`."""
+    """The range, file size and dirty data of one read, captured when it takes effect."""
 
     __slots__ = ("offset", "pieces", "size", "stop", "stored")
 
@@ -258,28 +258,30 @@ class _Span:
         self.stop = stop = max(offset, min(offset + length, self.size))
         dirty = file.unclean and stop > offset
         self.pieces: Pieces = file.overlay_pieces(offset, stop - offset) if dirty else []
-        # the shard may have answered before a size was set there
-        there = stop if file.cut_to is None else min(stop, file.cut_to)
-        self.stored = _reached(tiles, offset, stop, self.pieces, there) - offset
-        """How many committed bytes are wanted."""
+        # the layout may predate a truncate that is in progress
+        committed_end = stop if file.cut_to is None else min(stop, file.cut_to)
+        self.stored = _fetch_end(tiles, offset, stop, self.pieces, committed_end) - offset
+        """Number of committed bytes to fetch."""
 
 
-def _known_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent] | None:
-    """Give committed extents over a range from the cache; None: the shard has to be asked."""
+def _cached_tiles(file: File, attr: Attr, offset: int, stop: int) -> list[Extent] | None:
+    """Return the cached committed extents of a range, or None on a cache miss."""
     end = min(stop, attr.size)
     return file.known_tiles(offset, end) if end > offset else []
 
 
-def _reached(tiles: list[Extent], offset: int, stop: int, pieces: Pieces, there: int) -> int:
-    """Give up to where of `[offset, stop)` committed bytes are wanted; `there`: their end."""
+def _fetch_end(
+    tiles: list[Extent], offset: int, stop: int, pieces: Pieces, committed_end: int
+) -> int:
+    """Return the offset up to which committed data must be fetched for a read."""
     if len(pieces) == 1 and len(pieces[0][1]) == stop - offset:
         return offset
     last = tiles[-1] if tiles else None
-    return offset if last is None else max(offset, min(there, last.offset + last.length))
+    return offset if last is None else max(offset, min(committed_end, last.offset + last.length))
 
 
 def _joined(data: bytes, offset: int, stop: int, pieces: Pieces) -> bytes:
-    """Give `[offset, stop)`: committed bytes, then zeroes, under uncommitted pieces."""
+    """Assemble `[offset, stop)` from zero-padded committed data and uncommitted pieces."""
     if len(pieces) == 1 and len(pieces[0][1]) == stop - offset:
         return pieces[0][1]
     out = bytearray(data)

@@ -34,7 +34,7 @@ from cfs.fs.client.numbers import refuse
 
 
 class Protections:
-    """Protection operations of `Files`. A `caller` must be root or own the file (else EPERM)."""
+    """Retention, legal hold and chattr operations; only for root or the owner (else EPERM)."""
 
     def __init__(self, client: Client, names: Names) -> None:
         self._client = client
@@ -54,14 +54,14 @@ class Protections:
         return (await self._names.getattr(ino)).protection or UNPROTECTED
 
     def is_locked(self, attr: Attr) -> bool:
-        """Tell whether a file has a legal hold or, by this client's clock, is still retained."""
+        """Return whether a file has a legal hold or, by this client's clock, is retained."""
         return protection.is_locked(attr.protection, self._client.clock.time_ns())
 
     async def set(
         self, ino: int, *, retention: Retention | None = None, legal_hold: bool | None = None,
         bypass_governance: bool = False, caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Set the retention period of a file, its legal hold, or both at once; None leaves one.
+        """Set a file's retention period, legal hold, or both; None leaves one unchanged.
 
         A period that has not ended can be extended. Shortening it or changing its mode needs
         `bypass_governance`, and is impossible in compliance mode. Raises EPERM, ENOENT, EINVAL
@@ -100,7 +100,7 @@ class Protections:
         self, ino: int, *, immutable: bool | None = None, append_only: bool | None = None,
         caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Set or clear the attributes of chattr(1); None leaves one. Only root may (else EPERM)."""
+        """Set or clear the chattr(1) flags; None leaves one unchanged. Root only (else EPERM)."""
         op = Protect(ino=ino, immutable=immutable, append_only=append_only, caller=caller)
         return await self._send(op, "chattr")
 

@@ -1,8 +1,8 @@
-"""What is not of the present: names, attributes and listings of snapshots, and of the trash.
+"""Lookups, attributes and listings for snapshots and the trash.
 
-Both have numbers of their own (`numbers`), and the other parts of `Files` ask here for what those
-mean. Whatever would change them raises EROFS (`refuse`). No `try_` method knows these numbers, so
-it is the method of that name that is called.
+Both use special inode numbers (`numbers`), which the other parts of `Files` forward to this module.
+Attempts to modify them raise EROFS. `try_` methods do not handle these numbers, so gateways fall
+back to the async methods.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from cfs.fs.client.numbers import PAST, seen_in, slot_of
 from cfs.fs.client.past import Past
 from cfs.fs.client.trash import TRASH, Trash
 
-KEEP_S = 86_400.0
-"""How long a kernel may keep what a snapshot shows: it asks again when it is looked up anew."""
+KERNEL_CACHE_S = 86_400.0
+"""How long the kernel may cache snapshot attributes; a new lookup refreshes them."""
 
 
-class PresentNames(Protocol):
-    """What is asked of `Names`."""
+class LiveNames(Protocol):
+    """The methods of `Names` that this module needs."""
 
     async def getattr(self, ino: int) -> Attr: ...
 
     async def note_removed_link(self, directory: int, link: link_notes.RemovedLink) -> None: ...
 
 
-class PresentDirectories(Protocol):
-    """What is asked of `Directories`."""
+class LiveDirectories(Protocol):
+    """The methods of `Directories` that this module needs."""
 
     def pages(self, ino: int, *, plain: bool = False) -> AsyncIterator[list[Listed]]: ...
 
@@ -48,18 +48,18 @@ class PresentDirectories(Protocol):
 class Snapshots:
     """Snapshots and the trash, as this client sees them."""
 
-    names: PresentNames
-    """The present, in which the ways into snapshots are."""
-    directories: PresentDirectories
+    names: LiveNames
+    """The live namespace, which contains the `.snapshots` entries."""
+    directories: LiveDirectories
 
     def __init__(self, client: Client) -> None:
         self.past = Past(client.router, client.deadline)
         self.trash = Trash(
-            client.router, client.deadline, self._present, self._directories_in,
+            client.router, client.deadline, self._live_attr, self._directories_in,
             client.queue.drained,
         )  # fmt: skip
 
-    async def _present(self, ino: int) -> Attr:
+    async def _live_attr(self, ino: int) -> Attr:
         return await self.names.getattr(ino)
 
     async def _directories_in(self, ino: int) -> AsyncIterator[Listed]:
@@ -68,20 +68,20 @@ class Snapshots:
                 if listed.kind == stat.S_IFDIR:
                     yield listed
 
-    # --- what a gateway may keep
+    # --- caching in gateways
 
     def trust_s(self, ino: int) -> float:
-        """Give how long attributes of what a snapshot shows may be cached below."""
-        return KEEP_S if slot_of(ino) else 0.0
+        """Return how many seconds the kernel may cache a snapshot inode's attributes."""
+        return KERNEL_CACHE_S if slot_of(ino) else 0.0
 
     def lease(self, ino: int) -> int | None:
-        """Name what takes a lease's place: one for ever, none on `.snapshots` itself."""
+        """Return a constant lease epoch for snapshot inodes, and None for `.snapshots` itself."""
         return 0 if slot_of(ino) else None
 
     # --- names and attributes
 
     async def lookup(self, parent: int, name: bytes, caller: Caller | None) -> Attr:
-        """See `Names.lookup`."""
+        """Look up `.snapshots`, or a name in a snapshot or the trash."""
         directory = await self.names.getattr(parent)
         access.may_enter(directory, caller)
         if parent < PAST:
@@ -100,7 +100,7 @@ class Snapshots:
         return await self.past.lookup(parent, name)
 
     async def getattr(self, ino: int) -> Attr:
-        """See `Names.getattr`."""
+        """Return the attributes of a snapshot inode, `.snapshots` or the trash directory."""
         if slot_of(ino):
             return await self.past.attr(ino)
         if ino == TRASH:
@@ -108,7 +108,7 @@ class Snapshots:
         return self.past.door(await self.names.getattr(self.past.present(ino)))
 
     async def getxattr(self, ino: int, name: bytes, caller: Caller | None) -> bytes:
-        """See `Attributes.getxattr`."""
+        """Return an extended attribute of a snapshot inode or the trash directory."""
         attr = await self.getattr(ino)
         access.may_get_xattr(attr, name, caller)
         if ino == TRASH:
@@ -116,15 +116,15 @@ class Snapshots:
         return access_list(attr, name) if name in lists.NAMES else await self.past.xattr(ino, name)
 
     async def list_page(self, ino: int, cookie: int, limit: int) -> list[Listed]:
-        """See `Directories.readdir`."""
+        """List one page of a snapshot directory or the trash."""
         if ino == TRASH:
             return await self.trash.listing(cookie, limit)
         return await self.past.listing(ino, cookie, limit)
 
-    # --- what the trash can be told
+    # --- trash commands
 
     async def thrown(self, name: bytes) -> tuple[int, bool]:
-        """Give the inode of a file that is to have a name again, and whether its entry is a note.
+        """Return the inode to restore for a trash entry, and whether the entry is a link note.
 
         Raises ENOENT, EXDEV for a directory.
         """
@@ -132,11 +132,17 @@ class Snapshots:
         if (link := link_notes.read(attr)) is not None:
             return link.ino, True
         if stat.S_ISDIR(attr.mode):
-            raise FsError(errno.EXDEV, "make a directory anew and move what was in it there")
+            raise FsError(
+                errno.EXDEV,
+                (
+                    "cannot move a directory out of the trash: create a new one and move its "
+                    "files there"
+                ),
+            )
         return attr.ino, False
 
     async def order(self, op: meta.SetXattr) -> None:
-        """Carry out what is said to the trash by an extended attribute."""
+        """Run a trash command that was issued by setting an extended attribute."""
         access.may_set_xattr(self.trash.attr(), op)
         if op.name != trash.NOTE:
             await self.trash.order(op.name, op.value)
@@ -144,6 +150,6 @@ class Snapshots:
         directory, _, entry = op.value.partition(b" ")
         if not directory.isdigit() or len(directory) > len(str(PAST)):
             raise FsError(errno.EINVAL)
-        thrown = await self.trash.find(entry)
-        link = link_notes.RemovedLink(thrown.attr.ino, thrown.parent, thrown.stamp, thrown.name)
+        record = await self.trash.find(entry)
+        link = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
         await self.names.note_removed_link(int(directory), link)

@@ -1,24 +1,23 @@
-"""The trash as a directory: `/.snapshots/.trash`, for root only.
+"""Presents the trash as the root-only directory `/.snapshots/.trash`.
 
-Its entries are what lost its last name lately, newest last, each named `STAMP.INO.NAME`: when it
-was removed (a stamp of its shard's clock, ns), its inode, and the name it had. Moving an entry out
-gives it a name again; removing one there throws it away for good. Reading one reads the file. The
-note of a removed hard link (`link_notes`) is shown as the name and the file that it stands for.
+It lists recently deleted inodes, newest last. Each is named `STAMP.INO.NAME`: the removal time (by
+its shard's clock, in ns), the inode number and the former name. Moving an entry out restores it,
+removing it deletes it permanently, and reading it reads the file. The note of a removed hard link
+(`link_notes`) appears with the name and the file that it stands for.
 
-Its extended attributes say in JSON where things were, and throw many away at once:
+The directory's extended attributes describe entries in JSON and accept commands:
 
-    user.cfs.entry.NAME             of the entry NAME: removed_ns, ino, mode, size, parent, name,
-                                    directory (the path it was in), file (the file's inode, also for
+    user.cfs.entry.NAME             the entry NAME: removed_ns, ino, mode, size, parent, name,
+                                    directory (its former path), file (the file's inode, also for
                                     a note), quota (a directory that had a quota)
-    user.cfs.entries.POSITION       of some entries: `entries` (these with `entry`, their NAME) and
-                                    `next`, the position where to go on, empty at the end
-    user.cfs.purge                  write only: numbers of inodes to throw away, with spaces between
+    user.cfs.entries.POSITION       a page: `entries` (as above, plus `entry`, the NAME) and
+                                    `next`, the position of the next page, empty at the end
+    user.cfs.purge                  write only: space-separated inode numbers to delete
     user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
-                                    by way of a directory, before its file is restored elsewhere
+                                    created in DIRECTORY, before its file is restored elsewhere
 
-The first position is `0.0.0`; `.PARENT` behind it asks for what was removed in that directory only.
-
-However much lies there, what is held of it is bounded but for the removed directories.
+The first position is `0.0.0`; appending `.PARENT` selects only entries removed from that directory.
+Memory use is independent of the size of the trash, except for the table of removed directories.
 """
 
 from __future__ import annotations
@@ -47,34 +46,36 @@ from cfs.net.tasks import run_all
 
 NAME = b".trash"
 TRASH = PAST
-"""Its number: of no snapshot, in front of no directory."""
+"""The trash directory's inode number: snapshot slot 0 with no directory."""
 PAGE = 1024
 MERGED = 256
-"""Entries of each shard in memory while they are put in order."""
-PAGES_A_CALL = 16
-"""Looked through for one answer that finds little: a call is not to last."""
+"""Entries buffered per shard while the shards' listings are merged."""
+PAGES_PER_CALL = 16
+"""Maximum pages scanned per call, which limits the duration of a selective query."""
 ANSWER_BYTES = 60_000
-"""An attribute has room for 65,536."""
+"""Maximum size of a JSON page; an extended attribute holds 65,536 bytes."""
 SMALL_BYTES = 128
-"""Room for so much is what a program offers first, as Python does; for more it asks again at once,
-and is given the same."""
-AGAIN_S = 1.0
+"""The buffer size that programs such as Python try first in getxattr(2).
+
+They immediately retry for a larger value, so such a value is cached for that retry.
+"""
+REPLY_CACHE_S = 1.0
 INFO = b"user.cfs.entry."
 ENTRIES = b"user.cfs.entries."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
 NAME_BYTES = 240
-"""Of an entry's name: with `INFO` in front it still names an attribute."""
+"""Maximum length of a trash entry name, so that `INFO` plus the name is a valid xattr name."""
 PATHS_MAX = 100_000
-"""Directories whose paths are remembered."""
+"""Maximum number of cached directory paths."""
 WALKS_MAX = 4
 
-_Place = tuple[int, bytes]
+_Location = tuple[int, bytes]
 """Parent and name of a removed directory."""
 
 
 class Trash:
-    """The trash, through the eyes of one client."""
+    """Lists, describes and purges trash entries for one client."""
 
     def __init__(
         self,
@@ -84,24 +85,24 @@ class Trash:
         below: Callable[[int], AsyncIterator[Listed]],
         removed: Callable[[float], Awaitable[None]],
     ) -> None:
-        """`below` yields the directories in a directory.
+        """`below` yields the subdirectories of a directory.
 
-        `removed` waits until a deadline for what this client has removed ahead of the shards.
+        `removed` waits, up to a deadline, for this client's queued removals to reach the shards.
         """
         self._router = router
         self._deadline = deadline
         self._attr_of = attr_of
-        self._below = below
-        self._removed_ahead = removed
+        self._subdirectories = below
+        self._wait_for_removals = removed
         self._walks: deque[_Walk] = deque(maxlen=WALKS_MAX)
-        self._removed: dict[int, _Place] | None = None
+        self._removed: dict[int, _Location] | None = None
         """Parent and name of the directories in the trash."""
         self._paths: dict[int, bytes] = {}
-        self._answer = b"", b"", 0.0
-        """Attribute and value given last, and until when: see `SMALL_BYTES`."""
+        self._last_xattr = b"", b"", 0.0
+        """The last xattr returned, its value and its expiry time; see `SMALL_BYTES`."""
 
     def attr(self) -> Attr:
-        """Show the directory."""
+        """Return the attributes of the trash directory."""
         return Attr(
             ino=TRASH, mode=stat.S_IFDIR | 0o700, nlink=2, uid=0, gid=0, rdev=0, size=0,
             allocated=0, atime_ns=0, mtime_ns=0, ctime_ns=0, btime_ns=0, generation=0, version=1,
@@ -111,59 +112,59 @@ class Trash:
     # --- as a directory
 
     async def listing(self, cookie: int, limit: int) -> list[Listed]:
-        """List up to `limit` entries after `cookie`; from the start it looks anew."""
+        """List up to `limit` trash entries after `cookie`; cookie 0 starts a fresh scan."""
         at = max(0, cookie - 2)
         if not at:
             self._forget()
         for walk in tuple(self._walks):
             async with walk.turn:
-                if walk.may_go_on(at):
+                if walk.can_resume(at):
                     return await walk.page(at, limit)
-        walk = _Walk([_Entries(self._ask, s) for s in range(self._router.shards())], self.shown)
+        walk = _Walk([_Entries(self._fetch, s) for s in range(self._router.shards())], self.shown)
         async with walk.turn:
             self._walks.append(walk)
             return await walk.page(at, limit)
 
     async def find(self, name: bytes) -> Thrown:
-        """Find an entry. Raises ENOENT."""
+        """Look up a trash entry by name. Raises ENOENT."""
         stamp, ino = _parse(name)
-        reply = await self._ask(shard_of(Ino(ino)), stamp, ino - 1, 1)
-        for thrown in reply.thrown:
-            if (thrown.stamp, thrown.attr.ino) == (stamp, ino):
-                return thrown
+        reply = await self._fetch(shard_of(Ino(ino)), stamp, ino - 1, 1)
+        for record in reply.thrown:
+            if (record.stamp, record.attr.ino) == (stamp, ino):
+                return record
         raise FsError(errno.ENOENT)
 
-    async def shown(self, thrown: Thrown) -> Attr:
-        """Give the attributes of an entry; of a note those of its file, as long as that exists."""
-        if (link := link_notes.read(thrown.attr)) is not None:
+    async def shown(self, record: Thrown) -> Attr:
+        """Return a trash entry's attributes; for a link note, its file's while that exists."""
+        if (link := link_notes.read(record.attr)) is not None:
             with contextlib.suppress(FsError):
                 return await self._attr_of(link.ino)
-        return thrown.attr
+        return record.attr
 
     async def purge(self, name: bytes) -> None:
-        """Throw an entry away for good. Raises ENOENT."""
+        """Delete a trash entry permanently. Raises ENOENT."""
         await self._purge([(await self.find(name)).attr.ino])
 
-    # --- its attributes
+    # --- extended attributes
 
     async def told(self, attribute: bytes) -> bytes:
-        """Say where entries were. Raises ENODATA."""
+        """Return the JSON xattr that describes one trash entry or a page. Raises ENODATA."""
         if attribute.startswith(INFO):
-            thrown = await self.find(attribute.removeprefix(INFO))
-            return json.dumps(await self._said(thrown)).encode()
+            record = await self.find(attribute.removeprefix(INFO))
+            return json.dumps(await self._describe(record)).encode()
         if not attribute.startswith(ENTRIES):
             raise FsError(errno.ENODATA)
-        (last, answer, until), self._answer = self._answer, (b"", b"", 0.0)
+        (last, value, until), self._last_xattr = self._last_xattr, (b"", b"", 0.0)
         if last != attribute or trio.current_time() > until:
-            answer = await self._page(attribute.removeprefix(ENTRIES))
-            if len(answer) > SMALL_BYTES:
-                self._answer = attribute, answer, trio.current_time() + AGAIN_S
-        return answer
+            value = await self._page(attribute.removeprefix(ENTRIES))
+            if len(value) > SMALL_BYTES:
+                self._last_xattr = attribute, value, trio.current_time() + REPLY_CACHE_S
+        return value
 
     async def order(self, attribute: bytes, value: bytes) -> None:
-        """Throw many entries away for good; those that have gone do not matter. Raises EINVAL."""
+        """Permanently delete the inodes in a purge xattr, ignoring missing ones. Raises EINVAL."""
         if attribute != PURGE:
-            raise FsError(errno.EROFS, "the trash has no attributes to change")
+            raise FsError(errno.EROFS, "the attributes of the trash are read-only")
         inos = _numbers(value.split())
         if inos is None or any(shard_of(Ino(i)) >= self._router.shards() for i in inos):
             raise FsError(errno.EINVAL)
@@ -183,46 +184,48 @@ class Trash:
         await run_all(purge, by_shard)
 
     async def _page(self, position: bytes) -> bytes:
-        """Tell of the entries from a position on, as many as there is room for."""
-        asked = _numbers(position.split(b"."))
-        if asked is None or len(asked) not in {3, 4}:
+        """Return a JSON page with as many trash entries from `position` on as fit."""
+        fields = _numbers(position.split(b"."))
+        if fields is None or len(fields) not in {3, 4}:
             raise FsError(errno.ENODATA)
-        shard, stamp, ino, *parent = asked
+        shard, stamp, ino, *parent = fields
         if not (shard or stamp):
             self._forget()
         entries: list[dict[str, Any]] = []
-        room = ANSWER_BYTES
-        for _ in range(PAGES_A_CALL):
-            if shard >= self._router.shards() or room <= 0:
+        bytes_left = ANSWER_BYTES
+        for _ in range(PAGES_PER_CALL):
+            if shard >= self._router.shards() or bytes_left <= 0:
                 break
-            reply = await self._ask(shard, stamp, ino, PAGE)
-            for thrown in reply.thrown:
-                if not parent or _former(thrown).parent == parent[0]:
-                    said = await self._said(thrown) | {"entry": os.fsdecode(_name(thrown))}
-                    room -= len(json.dumps(said)) + 2
-                    if room <= 0:
+            reply = await self._fetch(shard, stamp, ino, PAGE)
+            for record in reply.thrown:
+                if not parent or _former(record).parent == parent[0]:
+                    description = await self._describe(record) | {
+                        "entry": os.fsdecode(_name(record))
+                    }
+                    bytes_left -= len(json.dumps(description)) + 2
+                    if bytes_left <= 0:
                         break
-                    entries.append(said)
-                stamp, ino = thrown.stamp, thrown.attr.ino
+                    entries.append(description)
+                stamp, ino = record.stamp, record.attr.ino
             else:
                 if reply.end:
                     shard, stamp, ino = shard + 1, 0, 0
-        over = shard >= self._router.shards()
-        following = "" if over else ".".join(map(str, (shard, stamp, ino, *parent)))
-        return json.dumps({"entries": entries, "next": following}).encode()
+        finished = shard >= self._router.shards()
+        next_position = "" if finished else ".".join(map(str, (shard, stamp, ino, *parent)))
+        return json.dumps({"entries": entries, "next": next_position}).encode()
 
-    async def _said(self, thrown: Thrown) -> dict[str, Any]:
-        attr, former = await self.shown(thrown), _former(thrown)
+    async def _describe(self, record: Thrown) -> dict[str, Any]:
+        attr, former = await self.shown(record), _former(record)
         return {
-            "removed_ns": former.removed_ns or thrown.stamp,
-            "ino": thrown.attr.ino,
+            "removed_ns": former.removed_ns or record.stamp,
+            "ino": record.attr.ino,
             "file": former.ino,
             "mode": attr.mode,
             "size": attr.size,
             "quota": is_top(attr, attr.ino),
             "parent": former.parent,
             "name": os.fsdecode(former.name),
-            "directory": os.fsdecode(await self._where(former.parent)),
+            "directory": os.fsdecode(await self._directory_path(former.parent)),
         }
 
     # --- paths
@@ -231,62 +234,62 @@ class Trash:
         self._removed = None
         self._paths = {int(ROOT_INO): b"/"}
 
-    async def _where(self, ino: int) -> bytes:
-        """Give the path of a directory; of one in the trash, the path it had."""
+    async def _directory_path(self, ino: int) -> bytes:
+        """Return a directory's path, or its former path if it is in the trash."""
         names: list[bytes] = []
-        while ino not in self._paths and (place := await self._place_of(ino)) is not None:
-            names.append(place[1])
-            ino = place[0]
+        while ino not in self._paths and (location := await self._former_location(ino)) is not None:
+            names.append(location[1])
+            ino = location[0]
         above = self._paths.get(ino)
         if above is None:
             above = await self._path_of(ino)
         return b"/".join([above.rstrip(b"/"), *reversed(names)]) or b"/"
 
-    async def _place_of(self, ino: int) -> _Place | None:
-        """Give where a removed directory was; None for one that is not in the trash."""
+    async def _former_location(self, ino: int) -> _Location | None:
+        """Return a removed directory's former parent and name; None if it is not in the trash."""
         if self._removed is None:
             try:
                 if (await self._attr_of(ino)).nlink:
                     return None
             except FsError:
                 return None
-            removed: dict[int, _Place] = {}
+            removed: dict[int, _Location] = {}
             for shard in range(self._router.shards()):
-                entries = _Entries(self._ask, shard)
-                while (thrown := await entries.next()) is not None:
-                    if stat.S_ISDIR(thrown.attr.mode):
-                        removed[thrown.attr.ino] = thrown.parent, thrown.name
+                entries = _Entries(self._fetch, shard)
+                while (record := await entries.next()) is not None:
+                    if stat.S_ISDIR(record.attr.mode):
+                        removed[record.attr.ino] = record.parent, record.name
             self._removed = removed
         return self._removed.get(ino)
 
     async def _path_of(self, ino: int) -> bytes:
-        """Give the path of a directory that is there, and remember those beside it."""
-        way: list[int] = []
+        """Return a live directory's path, and cache the paths of its siblings."""
+        ancestors: list[int] = []
         above = ino
         while above not in self._paths:
             try:
                 attr = await self._attr_of(above)
             except FsError:
                 return b"?"
-            if not attr.nlink or above in way:
+            if not attr.nlink or above in ancestors:
                 return b"?"
-            way.append(above)
+            ancestors.append(above)
             above = attr.parent
         if len(self._paths) > PATHS_MAX:
             self._paths = {above: self._paths[above]}
-        for wanted in reversed(way):
+        for wanted in reversed(ancestors):
             path = self._paths[above].rstrip(b"/") + b"/"
-            async for listed in self._below(above):
+            async for listed in self._subdirectories(above):
                 self._paths[listed.ino] = path + listed.name
             above = wanted
             if above not in self._paths:
                 return b"?"  # it was moved meanwhile
         return self._paths[ino]
 
-    # --- asking
+    # --- requests
 
-    async def _ask(self, shard: int, stamp: int, ino: int, limit: int) -> ListTrashReply:
-        await self._removed_ahead(self._deadline())
+    async def _fetch(self, shard: int, stamp: int, ino: int, limit: int) -> ListTrashReply:
+        await self._wait_for_removals(self._deadline())
         reply: ListTrashReply = await self._router.ask(
             group_of(ShardId(shard)), "meta.trash",
             ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit), deadline=self._deadline(),
@@ -295,21 +298,21 @@ class Trash:
 
 
 class _Entries:
-    """What lies in one shard's trash, oldest first."""
+    """Iterates over one shard's trash, oldest first."""
 
     def __init__(
-        self, ask: Callable[[int, int, int, int], Awaitable[ListTrashReply]], shard: int
+        self, fetch: Callable[[int, int, int, int], Awaitable[ListTrashReply]], shard: int
     ) -> None:
-        self._ask = ask
+        self._fetch = fetch
         self._shard = shard
         self._page: deque[Thrown] = deque()
         self._last = 0, 0
         self._ended = False
 
     async def next(self) -> Thrown | None:
-        """Give the next entry; None at the end."""
+        """Return the next trash entry, or None at the end."""
         if not self._page and not self._ended:
-            reply = await self._ask(self._shard, *self._last, MERGED)
+            reply = await self._fetch(self._shard, *self._last, MERGED)
             self._page.extend(reply.thrown)
             self._ended = reply.end or not reply.thrown
             if reply.thrown:
@@ -318,62 +321,65 @@ class _Entries:
 
 
 class _Walk:
-    """One way through the entries of all shards, in the order they were removed.
+    """A listing that merges the trash of all shards in order of removal time.
 
-    Whoever lists takes pages, and may come back for what did not fit into the last one.
+    The last page is retained, because the reader may ask again for entries that did not fit its
+    buffer.
     """
 
-    def __init__(self, shards: list[_Entries], shown: Callable[[Thrown], Awaitable[Attr]]) -> None:
-        self._shown = shown
+    def __init__(
+        self, shards: list[_Entries], attr_of: Callable[[Thrown], Awaitable[Attr]]
+    ) -> None:
+        self._entry_attr = attr_of
         self.turn = trio.Lock()
         self._shards = shards
         self._next: list[Thrown | None] | None = None
         self._ready: deque[Listed] = deque()
         self._count = 0
-        """Of the entries that came out so far."""
+        """Number of entries produced so far."""
 
-    def may_go_on(self, at: int) -> bool:
-        """Tell whether the entry after the first `at` can still be given."""
+    def can_resume(self, at: int) -> bool:
+        """Return whether this listing can resume after its first `at` entries."""
         return at > 0 and self._count - len(self._ready) <= at <= self._count
 
     async def page(self, at: int, limit: int) -> list[Listed]:
-        """Give up to `limit` entries after the first `at`."""
+        """Return up to `limit` entries, skipping the first `at`."""
         while self._ready and self._ready[0].cookie <= at + 2:
             self._ready.popleft()
         while len(self._ready) < limit:
-            thrown = await self._oldest()
-            if thrown is None:
+            record = await self._oldest()
+            if record is None:
                 break
             self._count += 1
             if self._count > at:
-                attr = await self._shown(thrown)
+                attr = await self._entry_attr(record)
                 kind = stat.S_IFMT(attr.mode)
-                self._ready.append(Listed(_name(thrown), attr.ino, kind, self._count + 2, attr))
+                self._ready.append(Listed(_name(record), attr.ino, kind, self._count + 2, attr))
         return list(self._ready)[:limit]
 
     async def _oldest(self) -> Thrown | None:
         if self._next is None:
             self._next = [await entries.next() for entries in self._shards]
-        found = [(t.stamp, t.attr.ino, n) for n, t in enumerate(self._next) if t is not None]
-        if not found:
+        heads = [(t.stamp, t.attr.ino, n) for n, t in enumerate(self._next) if t is not None]
+        if not heads:
             return None
-        chosen = min(found)[2]
+        chosen = min(heads)[2]
         oldest, self._next[chosen] = self._next[chosen], await self._shards[chosen].next()
         return oldest
 
 
-def _name(thrown: Thrown) -> bytes:
-    return (b"%020d.%x." % (thrown.stamp, thrown.attr.ino) + _former(thrown).name)[:NAME_BYTES]
+def _name(record: Thrown) -> bytes:
+    return (b"%020d.%x." % (record.stamp, record.attr.ino) + _former(record).name)[:NAME_BYTES]
 
 
-def _former(thrown: Thrown) -> link_notes.RemovedLink:
-    """Return the file and the name that an entry stands for."""
-    own = link_notes.RemovedLink(thrown.attr.ino, thrown.parent, thrown.stamp, thrown.name)
-    return link_notes.read(thrown.attr) or own
+def _former(record: Thrown) -> link_notes.RemovedLink:
+    """Return the inode and former name that a trash entry stands for."""
+    own = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
+    return link_notes.read(record.attr) or own
 
 
 def _numbers(words: list[bytes]) -> list[int] | None:
-    """Read numbers as inodes and stamps are; None for what is none."""
+    """Parse non-negative 63-bit decimal integers; return None if any word is invalid."""
     if not all(word.isdigit() and len(word) < 20 for word in words):
         return None
     numbers = [int(word) for word in words]

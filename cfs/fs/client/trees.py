@@ -1,4 +1,4 @@
-"""Whole trees: cloned, restored, undeleted by jobs of the cluster that this client starts."""
+"""Starts and controls the cluster jobs that clone, restore and undelete directory trees."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ class Trees:
         self._contents = contents
 
     async def take_tree(self, request: TakeTree) -> dict[str, Any]:
-        """Have the cluster take a tree over; give the `id` of the job that does. Raises Refused."""
+        """Start a tree copy job and return a dict with its `id`. Raises Refused."""
         await self._contents.sync()
-        return await self._ask("root.take", request)
+        return await self._call("root.take", request)
 
     async def job(self, number: int, caller: Caller | None) -> dict[str, Any]:
-        """Tell how far a job is that the caller has started."""
-        return await self._ask("root.job", GetJob(number=number, caller=caller))
+        """Return the status of a job that the caller started."""
+        return await self._call("root.job", GetJob(number=number, caller=caller))
 
     async def control_job(self, request: ControlJob) -> dict[str, Any]:
-        """Pause, resume, cancel or bound a job that the caller has started; give it."""
-        return await self._ask("root.job_control", request)
+        """Pause, resume, cancel or throttle a job that the caller started; return its status."""
+        return await self._call("root.job_control", request)
 
-    async def _ask(self, method: str, request: TakeTree | GetJob | ControlJob) -> dict[str, Any]:
+    async def _call(self, method: str, request: TakeTree | GetJob | ControlJob) -> dict[str, Any]:
         client = self._client
-        answer = client.router.ask(ROOT_GROUP, method, request, deadline=client.deadline())
-        reply: AdminReply = await answer
+        call = client.router.ask(ROOT_GROUP, method, request, deadline=client.deadline())
+        reply: AdminReply = await call
         return reply.value

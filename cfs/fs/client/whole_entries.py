@@ -1,6 +1,6 @@
-"""Whole entries looked up, listed, made alike and removed on somebody's behalf, for `tree_copy`.
+"""Looks up, copies and removes directory entries with a user's credentials, for `tree_copy`.
 
-What only root may do is tried and given up for others: what they make is theirs.
+Changes that need root are attempted, and skipped if refused, so other users own their copies.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
 
 PAGE = 256
 PIECE = 1 << 30
-_GIVEN_UP = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EACCES})
+_IGNORED_ERRNOS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EACCES})
 
 
-def untouched(one: Attr, other: Attr) -> bool:
-    """Tell whether two looks at a file saw the same inode, never changed in between."""
+def untouched(attr: Attr, other: Attr) -> bool:
+    """Return whether two sets of attributes show the same inode with no change in between."""
     return (
-        identity(one.ino) == identity(other.ino)
-        and (one.ctime_ns, one.mtime_ns, one.size, one.nlink)
+        identity(attr.ino) == identity(other.ino)
+        and (attr.ctime_ns, attr.mtime_ns, attr.size, attr.nlink)
         == (other.ctime_ns, other.mtime_ns, other.size, other.nlink)
     )  # fmt: skip
 
 
 def flagged(attr: Attr) -> bool:
-    """Tell whether an inode is immutable or append-only."""
+    """Return whether an inode is immutable or append-only."""
     return attr.protection is not None and attr.protection.flagged
 
 
-def alike(wanted: Attr, there: Attr) -> bool:
-    """Tell whether an inode has the attributes of another and, as far as they tell, its bytes."""
-    if stat.S_ISREG(wanted.mode) and identity(wanted.ino) == identity(there.ino):
-        return _state(wanted) == _state(there)
-    return _state(wanted)[:-1] == _state(there)[:-1]
+def alike(wanted: Attr, existing: Attr) -> bool:
+    """Return whether two inodes have equal attributes and, judging by those, equal data."""
+    if stat.S_ISREG(wanted.mode) and identity(wanted.ino) == identity(existing.ino):
+        return _state(wanted) == _state(existing)
+    return _state(wanted)[:-1] == _state(existing)[:-1]
 
 
 def _rights(attr: Attr) -> tuple[object, ...]:
@@ -56,14 +56,14 @@ def _state(attr: Attr) -> tuple[object, ...]:
 
 
 class WholeEntries:
-    """`Files`, for one caller."""
+    """Copy and removal operations on `Files` with one caller's credentials."""
 
     def __init__(self, files: Files, caller: Caller | None) -> None:
         self._files = files
         self._caller = caller
 
     async def contents(self, wanted: Attr, target: Attr) -> None:
-        """Let a file have the bytes and holes of another, by reference.
+        """Copy a file's data and holes into another file, by reference.
 
         The size is set first, so a quota refuses the change before any byte is overwritten.
         """
@@ -111,20 +111,20 @@ class WholeEntries:
             return size
 
     def owns(self, attr: Attr) -> bool:
-        """Tell whether the caller is root or the owner of an inode."""
+        """Return whether the caller is root or the owner of an inode."""
         return self._caller is None or self._caller.uid in {0, attr.uid}
 
     async def attributes(self, wanted: Attr, ino: int) -> None:
-        """Let an inode have the owner, extended attributes, ACLs, mode and times of another.
+        """Copy the owner, extended attributes, ACLs, mode and times to another inode.
 
-        The order matters: a new owner takes set-id bits away, and the group bits of the mode are
-        only a mask once the ACL is there.
+        The order matters: changing the owner clears the set-id bits, and the mode's group bits act
+        as a mask only once the ACL is set.
         """
         files, caller = self._files, self._caller
-        there = await files.getattr(ino)
-        if there.uid != wanted.uid:
+        existing = await files.getattr(ino)
+        if existing.uid != wanted.uid:
             await self._try(files.setattr(ino, uid=wanted.uid, caller=caller))
-        if there.gid != wanted.gid:
+        if existing.gid != wanted.gid:
             await self._try(files.setattr(ino, gid=wanted.gid, caller=caller))
         before, after = await self.xattrs(wanted.ino), await self.xattrs(ino)
         if NOTES in before:
@@ -135,20 +135,20 @@ class WholeEntries:
         for name in sorted(before, key=lambda name: name == acl.ACCESS):
             if after.get(name) != before[name]:
                 await self._try(files.setxattr(ino, name, before[name], caller=caller))
-        there = await files.getattr(ino)
+        existing = await files.getattr(ino)
         mode = wanted.mode
-        if there.uid != wanted.uid:  # it would run with the rights of the caller
+        if existing.uid != wanted.uid:  # it would run with the rights of the caller
             mode &= ~stat.S_ISUID
-        if there.gid != wanted.gid:
+        if existing.gid != wanted.gid:
             mode &= ~stat.S_ISGID
-        if self.owns(there) or (there.mode, there.mtime_ns) != (mode, wanted.mtime_ns):
+        if self.owns(existing) or (existing.mode, existing.mtime_ns) != (mode, wanted.mtime_ns):
             await files.setattr(
                 ino, mode=None if stat.S_ISLNK(mode) else stat.S_IMODE(mode),
                 atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns, caller=caller,
             )  # fmt: skip
 
     async def flags(self, wanted: Attr, ino: int) -> None:
-        """Make an inode immutable or append-only if another is; no flag is ever cleared."""
+        """Copy the immutable and append-only flags to an inode; no flag is ever cleared."""
         if wanted.protection is not None and wanted.protection.flagged:
             await self._try(
                 self._files.retention.set_flags(
@@ -159,7 +159,7 @@ class WholeEntries:
 
     @asynccontextmanager
     async def naming(self, directory: int, name: bytes = b"") -> AsyncIterator[None]:
-        """Put a path into the shard's refusal to change a protected inode."""
+        """Add the path to errors about protected inodes that are raised inside the block."""
         try:
             yield
         except FsError as error:
@@ -169,13 +169,13 @@ class WholeEntries:
             raise FsError(error.errno, f"{path.decode(errors='replace')}: {error}") from error
 
     async def xattrs(self, ino: int) -> dict[bytes, bytes]:
-        """Give the extended attributes that the caller may see, ACLs included."""
+        """Return the extended attributes that the caller may see, ACLs included."""
         files, caller = self._files, self._caller
         names = await files.listxattr(ino, caller=caller)
         return {name: await files.getxattr(ino, name, caller=caller) for name in sorted(names)}
 
     async def original(self, wanted: Attr) -> Attr | None:
-        """Give the live inode of a file of a snapshot if only its names have changed since."""
+        """Return a snapshot file's live inode if only its links have changed since."""
         if wanted.ino < PAST:
             return None
         now = await self.attr(of_present(wanted.ino, self._files.client.router.site()))
@@ -184,11 +184,11 @@ class WholeEntries:
         return now if await self.xattrs(now.ino) == await self.xattrs(wanted.ino) else None
 
     async def _try(self, change: Awaitable[object]) -> None:
-        """Change what only root may; for others it stays as it came."""
+        """Attempt a privileged change, ignoring a refusal if a caller is set."""
         try:
             await change
         except FsError as error:
-            if self._caller is None or error.errno not in _GIVEN_UP:
+            if self._caller is None or error.errno not in _IGNORED_ERRNOS:
                 raise
 
     async def page(self, directory: int, cookie: int) -> list[Listed]:
@@ -200,7 +200,7 @@ class WholeEntries:
             await self._files.releasedir(handle)
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
-        """Look a name up."""
+        """Look up a name; return None if it does not exist."""
         try:
             return await self._files.lookup(parent, name, caller=self._caller)
         except FsError as error:
@@ -209,7 +209,7 @@ class WholeEntries:
             return None
 
     async def attr(self, ino: int) -> Attr | None:
-        """Give attributes, if the inode is there."""
+        """Return an inode's attributes, or None if it does not exist."""
         try:
             return await self._files.getattr(ino)
         except FsError as error:
@@ -218,11 +218,11 @@ class WholeEntries:
             return None
 
     async def known(self, listed: Listed) -> Attr | None:
-        """Give the attributes of an entry, if it is still there."""
+        """Return a listed entry's attributes, or None if it no longer exists."""
         return listed.attr or await self.attr(listed.ino)
 
     async def name_in(self, directory: int, ino: int) -> bytes | None:
-        """Give the name of an inode in a directory."""
+        """Return the name of an inode in a directory."""
         cookie = 0
         while page := await self.page(directory, cookie):
             cookie = page[-1].cookie
@@ -232,20 +232,20 @@ class WholeEntries:
         return None
 
     async def remove(self, parent: int, name: bytes, attr: Attr | None) -> int:
-        """Remove whatever is there, from below; give how many names went."""
+        """Remove an entry recursively; return the number of entries removed."""
         removed = 0
         if attr is None:
             return removed
-        way = [(parent, name, attr.ino if stat.S_ISDIR(attr.mode) else 0)]
-        while way:
-            parent, name, directory = way[-1]
+        stack = [(parent, name, attr.ino if stat.S_ISDIR(attr.mode) else 0)]
+        while stack:
+            parent, name, directory = stack[-1]
             page = await self.page(directory, 0) if directory else []
             if len(page) == 1 and page[0].name == ANNEX:
                 await self._files.annexes.remove(directory, self._caller)
             if page := [listed for listed in page if listed.name != ANNEX]:
-                way += [(directory, x.name, x.ino * (x.kind == stat.S_IFDIR)) for x in page]
+                stack += [(directory, x.name, x.ino * (x.kind == stat.S_IFDIR)) for x in page]
                 continue
-            way.pop()
+            stack.pop()
             change = self._files.rmdir if directory else self._files.unlink
             try:
                 async with self.naming(parent, name):

@@ -1,4 +1,4 @@
-"""A bound in bytes, first come first served."""
+"""A FIFO semaphore that counts bytes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import trio
 
 
 class Budget:
-    """Bytes that may be in hand at once. One request larger than the whole takes the whole."""
+    """Limits the bytes in flight; a request larger than the limit takes the whole budget."""
 
     def __init__(self, total: int) -> None:
         self._total = total
@@ -16,7 +16,7 @@ class Budget:
         self._waiting: deque[tuple[int, trio.Event]] = deque()
 
     def take_now(self, count: int) -> bool:
-        """Take bytes if they are free and nobody waits."""
+        """Acquire bytes if they are free and no task is waiting; return whether that worked."""
         count = min(count, self._total)
         if self._waiting or self._free < count:
             return False
@@ -24,7 +24,7 @@ class Budget:
         return True
 
     async def take(self, count: int) -> None:
-        """Take bytes, waiting for them in turn."""
+        """Acquire bytes from the budget, waiting in FIFO order."""
         if self.take_now(count):
             return
         entry = (min(count, self._total), trio.Event())
@@ -40,7 +40,7 @@ class Budget:
             raise
 
     def give(self, count: int) -> None:
-        """Give back what `take` took."""
+        """Return acquired bytes to the budget."""
         self._free += min(count, self._total)
         assert self._free <= self._total
         self._serve()

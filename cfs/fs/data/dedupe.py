@@ -1,10 +1,13 @@
-"""The dedupe index as a client sees it: asked before sealing, told after durability. Best effort.
+"""Best-effort client of the dedupe index.
 
-Sharded by chunk id: the first live member of the placement group of its first 16 bytes owns it. A
-call that fails or is slow is a miss, and its node is not asked again for a few seconds: a miss
-costs space, never correctness. A hit counts when more than the index says so (`references`), and is
-only as good as the next commit: when the shard answers
-Condemned the caller names the segments to `forget`, and they are never offered again.
+The index is queried before a chunk is encrypted and updated once the chunk is durable. It is
+sharded by chunk id: the owner is the first live member of the placement group of the id's first 16
+bytes. A failed or slow call is a miss, and its node is skipped for a few seconds. A miss costs
+space, never correctness.
+
+A hit is used only after verification (`references`), and the commit may still reject it. When the
+shard returns Condemned, the caller passes the segments to `forget`, and they are never offered
+again.
 """
 
 from __future__ import annotations
@@ -23,10 +26,13 @@ from cfs.fs.data.references import References
 from cfs.net.tasks import open_tasks
 
 RECENT_MAX = 16384
-"""References of this process's own chunks kept, about 6 MiB."""
+"""Maximum cached references to chunks that this process wrote; about 6 MiB."""
 RECENT_S = 2.0
-"""How long they are used unasked: until they are published. Longer would hide from this process
-that the index stopped offering a segment, as it does `collector.GRACE_S` before its round."""
+"""How long a reference to a just-written chunk is used without querying the index.
+
+This covers the time until it is published. A longer time would hide that the index has stopped
+offering a segment, as it does `collector.GRACE_S` before a collection round.
+"""
 FORGOTTEN_MAX = 65536
 FIND_TIMEOUT_S = 0.25
 PUBLISH_TIMEOUT_S = 2.0
@@ -36,7 +42,7 @@ _UNKNOWN: tuple[None, float] = None, 0.0
 
 
 class Dedupe:
-    """Finds, remembers and publishes chunk references."""
+    """Looks up, caches and publishes chunk references for deduplication."""
 
     def __init__(self, client: FragmentClient, nodes: Nodes, references: References) -> None:
         self._client = client
@@ -52,9 +58,9 @@ class Dedupe:
     async def find(
         self, chunk_ids: Sequence[bytes], avoid: Collection[bytes] = ()
     ) -> dict[bytes, ChunkRef]:
-        """Give the references that are known; segments in `avoid` do not count."""
-        found: dict[bytes, ChunkRef] = {}
-        questions: dict[int, list[bytes]] = {}
+        """Return references to the chunks already stored, ignoring segments in `avoid`."""
+        hits: dict[bytes, ChunkRef] = {}
+        queries: dict[int, list[bytes]] = {}
         self.asked += len(chunk_ids)
         oldest = trio.current_time() - RECENT_S
         while self._recent and next(iter(self._recent.values()))[1] < oldest:
@@ -63,23 +69,23 @@ class Dedupe:
         for chunk_id in chunk_ids:
             ref, _ = self._recent.get(chunk_id, _UNKNOWN)
             if ref is not None and ref.segment not in avoid:
-                found[chunk_id] = ref
+                hits[chunk_id] = ref
                 continue
             owner = owner_of(chunk_id)
             if owner is not None:
-                questions.setdefault(owner, []).append(chunk_id)
-        if len(questions) == 1:
-            [(node, asked)] = questions.items()
-            await self._ask(node, asked, avoid, found)
-        elif questions:
+                queries.setdefault(owner, []).append(chunk_id)
+        if len(queries) == 1:
+            [(node, ids)] = queries.items()
+            await self._query(node, ids, avoid, hits)
+        elif queries:
             async with open_tasks() as nursery:
-                for node, asked in questions.items():
-                    nursery.start_soon(self._ask, node, asked, avoid, found)
-        self.hits += len(found)
-        return found
+                for node, ids in queries.items():
+                    nursery.start_soon(self._query, node, ids, avoid, hits)
+        self.hits += len(hits)
+        return hits
 
     def remember(self, refs: Iterable[ChunkRef]) -> None:
-        """Keep references to chunks that are durable."""
+        """Cache references to chunks that have just become durable."""
         now = trio.current_time()
         for ref in refs:
             if ref.segment not in self._forgotten:
@@ -89,33 +95,33 @@ class Dedupe:
             self._recent.popitem(last=False)
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Never offer these segments again: they are condemned."""
-        gone = set(segments)
-        for segment in gone:
+        """Stop deduplicating against segments that garbage collection has condemned."""
+        condemned = set(segments)
+        for segment in condemned:
             self._forgotten[segment] = None
         while len(self._forgotten) > FORGOTTEN_MAX:
             self._forgotten.popitem(last=False)
-        for chunk_id in [c for c, (ref, _) in self._recent.items() if ref.segment in gone]:
+        for chunk_id in [c for c, (ref, _) in self._recent.items() if ref.segment in condemned]:
             del self._recent[chunk_id]
 
     async def publish(self, refs: Sequence[ChunkRef]) -> None:
-        """Tell the owners of durable chunks; gives up quietly."""
+        """Add durable chunks to the dedupe index, ignoring failures."""
         owner_of = self._owners()
-        notices: dict[int, list[ChunkRef]] = {}
+        by_node: dict[int, list[ChunkRef]] = {}
         for ref in self._references.prove(refs):
             owner = owner_of(ref.chunk_id)
             if owner is not None:
-                notices.setdefault(owner, []).append(ref)
+                by_node.setdefault(owner, []).append(ref)
         async with open_tasks() as nursery:
-            for node, told in notices.items():
-                nursery.start_soon(self._tell, node, told)
+            for node, batch in by_node.items():
+                nursery.start_soon(self._publish_to, node, batch)
 
-    async def _ask(
-        self, node: int, asked: list[bytes], avoid: Collection[bytes], found: dict[bytes, ChunkRef]
+    async def _query(
+        self, node: int, ids: list[bytes], avoid: Collection[bytes], hits: dict[bytes, ChunkRef]
     ) -> None:
         try:
-            for start in range(0, len(asked), _BATCH_MAX):
-                part = asked[start : start + _BATCH_MAX]
+            for start in range(0, len(ids), _BATCH_MAX):
+                part = ids[start : start + _BATCH_MAX]
                 refs = await self._client.find(node, part, timeout_s=FIND_TIMEOUT_S)
                 offered = [
                     ref
@@ -126,34 +132,34 @@ class Dedupe:
                     and ref.segment not in self._forgotten
                 ]
                 if offered:
-                    true, anew = await self._references.believed(offered)
-                    found.update({ref.chunk_id: _bare(ref) for ref in true})
-                    if anew:
-                        await self._tell(node, anew)
+                    verified, republish = await self._references.believed(offered)
+                    hits.update({ref.chunk_id: _without_proof(ref) for ref in verified})
+                    if republish:
+                        await self._publish_to(node, republish)
         except CfsError:
             self._mute(node)
 
-    async def _tell(self, node: int, told: Sequence[ChunkRef]) -> None:
+    async def _publish_to(self, node: int, batch: Sequence[ChunkRef]) -> None:
         try:
-            for start in range(0, len(told), _BATCH_MAX):
+            for start in range(0, len(batch), _BATCH_MAX):
                 await self._client.publish(
-                    node, told[start : start + _BATCH_MAX], timeout_s=PUBLISH_TIMEOUT_S
+                    node, batch[start : start + _BATCH_MAX], timeout_s=PUBLISH_TIMEOUT_S
                 )
         except CfsError:
             self._mute(node)
 
     def _owners(self) -> Callable[[bytes], int | None]:
-        """Give who owns a chunk id as of now, if anybody who may be asked.
+        """Return a function that maps a chunk id to its index node, or None if unavailable.
 
-        Looked up once for the same members, for a batch has thousands of chunks.
+        Results are memoized per member list, because a batch has thousands of chunks.
         """
-        known: dict[tuple[int, ...], int | None] = {}
+        owners: dict[tuple[int, ...], int | None] = {}
 
         def owner_of(chunk_id: bytes) -> int | None:
             members = self._nodes.members(chunk_id[:16])
-            if members not in known:
-                known[members] = self._first_live(members)
-            return known[members]
+            if members not in owners:
+                owners[members] = self._first_live(members)
+            return owners[members]
 
         return owner_of
 
@@ -169,6 +175,6 @@ class Dedupe:
         self._mute_until[node] = trio.current_time() + MUTE_S
 
 
-def _bare(ref: ChunkRef) -> ChunkRef:
-    """Give a reference as the logs of shards know it: what was proved needs no proof there."""
+def _without_proof(ref: ChunkRef) -> ChunkRef:
+    """Return a verified reference without its proof, which shard logs do not store."""
     return msgspec.structs.replace(ref, proof=b"") if ref.proof else ref

@@ -1,9 +1,9 @@
-"""Fetcher: extents to plain bytes, every one of them verified.
+"""Reads extents and returns verified plaintext.
 
-Holes are zeroes, inline extents are opened in place, chunks come from a bounded cache of plain
-chunks or from storage. Chunks that are neighbours in a segment are read as one range; a chunk that
-several readers want is fetched once. A chunk whose seal does not match is tried again from every
-other choice of fragments before Corrupt is raised: wrong bytes are never returned.
+Holes read as zeroes, inline extents are decrypted directly, and chunks come from a bounded
+plaintext cache or from storage. Adjacent chunks in a segment are read as one range, and concurrent
+readers of a chunk share one fetch. A chunk that fails authentication is retried with every other
+combination of fragments before Corrupt is raised, so wrong data is never returned.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from cfs.net.tasks import open_tasks
 
 RANGE_BYTES_MAX = 1 << 20
 GAP_BYTES_MAX = 16 << 10
-"""Unwanted bytes read rather than asking twice."""
+"""Largest gap between chunks that is read through to save a second request."""
 RANGES_IN_FLIGHT = 16
-"""Bounds sealed bytes on their way to 16 MiB."""
-_HOP_BYTES = 256 << 10
-"""Opening this much plain (one largest chunk: 0.15 ms) costs less than handing it to a thread."""
-_HOP_BYTES_FEW_CORES = 4 << 20
-"""The same with up to two cores, where a thread finds none free: streams are a sixth faster."""
+"""Maximum concurrent range reads, which limits ciphertext in flight to 16 MiB."""
+_OFFLOAD_BYTES = 256 << 10
+"""Decrypting up to this much (one maximal chunk, 0.15 ms) is cheaper than using a thread."""
+_OFFLOAD_BYTES_FEW_CORES = 4 << 20
+"""The thread offload threshold with one or two cores; makes streams a sixth faster there."""
 
 
 @dataclass(slots=True)
 class _Flight:
-    """A chunk that somebody is fetching."""
+    """An in-flight chunk fetch that concurrent readers share."""
 
     done: trio.Event
     plain: bytes | None = None
@@ -61,13 +61,13 @@ class Fetcher:
         keys: Callable[[], Awaitable[Mapping[int, bytes]]] | None = None,
         few_cores: bool = False,
     ) -> None:
-        """Wire it; `cache_bytes` bounds the plain chunks kept (0: none).
+        """Create a fetcher; `cache_bytes` limits the plaintext chunk cache (0 disables it).
 
-        `keys` gives the volume keys there are now, for chunks of one that came later.
+        `keys` fetches the current volume keys when a chunk uses an unknown key version.
         """
         self.sealer = sealer
         self._keys = keys
-        self._hop_bytes = _HOP_BYTES_FEW_CORES if few_cores else _HOP_BYTES
+        self._offload_bytes = _OFFLOAD_BYTES_FEW_CORES if few_cores else _OFFLOAD_BYTES
         self._threads = threads
         self.counters = ReadCounters()
         self._fragments = Fragments(
@@ -85,31 +85,31 @@ class Fetcher:
         self._ranges = trio.Semaphore(RANGES_IN_FLIGHT)
 
     async def read(self, extents: Sequence[Extent], offset: int, length: int) -> bytes:
-        """Give `length` bytes from `offset` of a file whose extents, in order, tile that range.
+        """Read `length` bytes at `offset`; the sorted `extents` must cover that range.
 
-        Raises Unavailable (again later), Corrupt (also when the extents leave a gap), NotFound.
+        Raises Unavailable (retry later), Corrupt (also if the extents leave a gap), NotFound.
         """
         used = _overlapping(extents, offset, length)
-        return _cut(used, await self._gather(used), offset, length)
+        return _assemble(used, await self._gather(used), offset, length)
 
     def cached(self, extents: Sequence[Extent], offset: int, length: int) -> bytes | None:
-        """Give what `read` would, if every chunk is here; else None. Raises Corrupt."""
+        """Return the same data as `read` if all chunks are cached, else None. Raises Corrupt."""
         used = _overlapping(extents, offset, length)
-        if not self._opens(used):
+        if not self._has_keys(used):
             return None
-        plains, wanted = self._at_hand(used)
-        return None if wanted else _cut(used, plains, offset, length)
+        plains, wanted = self._split_cached(used)
+        return None if wanted else _assemble(used, plains, offset, length)
 
     async def prefetch(self, extents: Sequence[Extent]) -> None:
-        """Bring the chunks of these extents into the cache, as far as it can hold them.
+        """Prefetch the chunks of these extents, up to the size of the cache.
 
-        Failures are left for `read` to meet.
+        Errors are ignored; a later `read` reports them.
         """
         chosen = []
-        room = self._cache_bytes_max
+        bytes_left = self._cache_bytes_max
         for extent in extents:
-            room -= extent.raw
-            if room < 0:
+            bytes_left -= extent.raw
+            if bytes_left < 0:
                 break
             if extent.kind == ExtentKind.CHUNK and extent.chunk_id not in self._cache:
                 chosen.append(extent)
@@ -119,7 +119,7 @@ class Fetcher:
             return
 
     def keep(self, chunk_id: bytes, plain: bytes) -> None:
-        """Take the plain bytes of a chunk into the cache."""
+        """Add a chunk's plaintext to the cache."""
         if chunk_id in self._cache or len(plain) > self._cache_bytes_max:
             return
         self._cache[chunk_id] = plain
@@ -129,20 +129,22 @@ class Fetcher:
             self.cache_bytes -= len(oldest)
 
     async def _gather(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
-        """Give the plain bytes of every chunk named, by chunk id."""
-        if self._keys is not None and not self._opens(extents):
+        """Return the plaintext of each extent's chunk, by chunk id."""
+        if self._keys is not None and not self._has_keys(extents):
             self.sealer.learn(await self._keys())
-        plains, wanted = self._at_hand(extents)
+        plains, wanted = self._split_cached(extents)
         while wanted:
             await self._join(wanted, plains)
         return plains
 
-    def _opens(self, extents: Sequence[Extent]) -> bool:
-        """Tell whether the keys of these extents are here."""
+    def _has_keys(self, extents: Sequence[Extent]) -> bool:
+        """Return whether the decryption keys for these extents are loaded."""
         return all(e.kind == ExtentKind.HOLE or self.sealer.knows(e.key_version) for e in extents)
 
-    def _at_hand(self, extents: Sequence[Extent]) -> tuple[dict[bytes, bytes], dict[bytes, Extent]]:
-        """Give the plain bytes of chunks that are here, and the extents of those that are not."""
+    def _split_cached(
+        self, extents: Sequence[Extent]
+    ) -> tuple[dict[bytes, bytes], dict[bytes, Extent]]:
+        """Return the plaintext of cached and inline chunks, and the extents still to fetch."""
         plains: dict[bytes, bytes] = {}
         wanted: dict[bytes, Extent] = {}
         for extent in extents:
@@ -152,13 +154,13 @@ class Fetcher:
             if cached is not None:
                 plains[extent.chunk_id] = cached
             elif extent.kind == ExtentKind.INLINE:
-                plains[extent.chunk_id] = self._open_inline(extent)
+                plains[extent.chunk_id] = self._decrypt_inline(extent)
             else:
                 wanted[extent.chunk_id] = extent
         return plains, wanted
 
     async def _join(self, wanted: dict[bytes, Extent], plains: dict[bytes, bytes]) -> None:
-        """Fetch what nobody else is fetching, and wait for the rest; some may still be wanted."""
+        """Fetch the chunks not in flight and wait for the rest; some may remain in `wanted`."""
         joined = {c: flight for c in wanted if (flight := self._flights.get(c)) is not None}
         own = [extent for chunk_id, extent in wanted.items() if chunk_id not in joined]
         if own:
@@ -174,7 +176,7 @@ class Fetcher:
                 del wanted[chunk_id]
 
     async def _fetch(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
-        """Fetch chunks that nobody else is fetching."""
+        """Fetch chunks that no other task is fetching."""
         flights = {extent.chunk_id: _Flight(trio.Event()) for extent in extents}
         self._flights.update(flights)
         self.cache_misses += len(flights)
@@ -185,10 +187,10 @@ class Fetcher:
                 await self._fetch_span(span, flights)
             except CfsError as error:
                 errors.append(error)
-            land(span.extents)  # a reader does not wait for all that was asked for ahead
+            finish(span.extents)  # wake readers without waiting for the rest of a prefetch
 
-        def land(landed: Sequence[Extent]) -> None:
-            for extent in landed:
+        def finish(finished: Sequence[Extent]) -> None:
+            for extent in finished:
                 flight = flights[extent.chunk_id]
                 if not flight.done.is_set():
                     del self._flights[extent.chunk_id]
@@ -203,7 +205,7 @@ class Fetcher:
                     for span in spans:
                         nursery.start_soon(fetch, span)
         finally:
-            land(extents)
+            finish(extents)
         if errors:
             del errors[1:]
             raise errors.pop()
@@ -223,11 +225,11 @@ class Fetcher:
                 (extent, data[extent.at - span.at : extent.at - span.at + extent.stored])
                 for extent in span.extents
             ]
-            if sum(extent.raw for extent in span.extents) <= self._hop_bytes:
-                opened = _open_all(self.sealer, blobs)
+            if sum(extent.raw for extent in span.extents) <= self._offload_bytes:
+                decrypted = _decrypt_all(self.sealer, blobs)
             else:
-                opened = await self._threads.run(_open_all, self.sealer, blobs)
-            for extent, plain in zip(span.extents, opened, strict=True):
+                decrypted = await self._threads.run(_decrypt_all, self.sealer, blobs)
+            for extent, plain in zip(span.extents, decrypted, strict=True):
                 flight = flights[extent.chunk_id]
                 if isinstance(plain, Corrupt):
                     try:
@@ -240,22 +242,22 @@ class Fetcher:
                 self.keep(extent.chunk_id, flight.plain)
 
     async def _recover(self, segment: Segment, extent: Extent, corrupt: Corrupt) -> bytes:
-        """Find a choice of fragments under which the seal matches. Raises Corrupt."""
+        """Try fragment combinations until the chunk authenticates. Raises Corrupt."""
         if not self.sealer.knows(extent.key_version):
             raise corrupt
         self.counters.bad_seals += 1
         async for blob in self._fragments.alternatives(segment, extent.at, extent.stored):
             try:
-                return self._open(extent, blob())
+                return self._decrypt(extent, blob())
             except CfsError:
                 await trio.lowlevel.checkpoint()
         raise corrupt
 
-    def _open(self, extent: Extent, blob: Buffer) -> bytes:
+    def _decrypt(self, extent: Extent, blob: Buffer) -> bytes:
         return self.sealer.open(extent.chunk_id, extent.key_version, extent.raw, blob)
 
-    def _open_inline(self, extent: Extent) -> bytes:
-        return self._open(extent, extent.inline)
+    def _decrypt_inline(self, extent: Extent) -> bytes:
+        return self._decrypt(extent, extent.inline)
 
     def _cached(self, chunk_id: bytes) -> bytes | None:
         plain = self._cache.get(chunk_id)
@@ -281,7 +283,7 @@ def _spans(extents: Sequence[Extent]) -> list[_Span]:
     for extent in sorted(extents, key=lambda e: (e.segment, e.at)):
         end = extent.at + extent.stored
         if end > extent.segment_length or extent.data < 1:
-            raise Corrupt(f"extent at {extent.offset} names bytes outside its segment")
+            raise Corrupt(f"extent at {extent.offset} refers to bytes outside its segment")
         last = spans[-1] if spans else None
         if (
             last is not None
@@ -299,7 +301,7 @@ def _spans(extents: Sequence[Extent]) -> list[_Span]:
 
 
 def _overlapping(extents: Sequence[Extent], offset: int, length: int) -> list[Extent]:
-    """Give the extents that cover the range. Raises Corrupt when they leave a gap."""
+    """Return the extents that cover a range. Raises Corrupt if they leave a gap."""
     first = max(0, bisect_right(extents, offset, key=lambda e: e.offset) - 1)
     used = []
     reached = offset
@@ -318,8 +320,10 @@ def _overlapping(extents: Sequence[Extent], offset: int, length: int) -> list[Ex
     return used
 
 
-def _cut(used: Sequence[Extent], chunks: dict[bytes, bytes], offset: int, length: int) -> bytes:
-    """Join what extents say of a range."""
+def _assemble(
+    used: Sequence[Extent], chunks: dict[bytes, bytes], offset: int, length: int
+) -> bytes:
+    """Assemble a byte range from its extents and their decrypted chunks."""
     parts: list[Buffer] = []
     end = offset + length
     for extent in used:
@@ -339,11 +343,13 @@ def _cut(used: Sequence[Extent], chunks: dict[bytes, bytes], offset: int, length
     return b"".join(parts)
 
 
-def _open_all(sealer: Sealer, blobs: Sequence[tuple[Extent, memoryview]]) -> list[bytes | Corrupt]:
-    opened: list[bytes | Corrupt] = []
+def _decrypt_all(
+    sealer: Sealer, blobs: Sequence[tuple[Extent, memoryview]]
+) -> list[bytes | Corrupt]:
+    decrypted: list[bytes | Corrupt] = []
     for extent, blob in blobs:
         try:
-            opened.append(sealer.open(extent.chunk_id, extent.key_version, extent.raw, blob))
+            decrypted.append(sealer.open(extent.chunk_id, extent.key_version, extent.raw, blob))
         except Corrupt as error:
-            opened.append(error)
-    return opened
+            decrypted.append(error)
+    return decrypted

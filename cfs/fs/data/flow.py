@@ -1,17 +1,17 @@
-"""One write (or pack) under way: how its bytes flow through threads and the network.
+"""The pipeline that takes one write or pack through worker threads to the network.
 
-A write flows in batches of up to 4 MiB of plain bytes:
+A write is processed in batches of up to `Limits.batch_bytes` of plaintext:
 
-    cut and name (thread) -> ask the dedupe index -> compress and seal (thread)
-        -> pack into segments -> build and code (thread) -> send
+    chunk and hash (thread) -> query the dedupe index -> compress and encrypt (thread)
+        -> pack into segments -> build and erasure-code (thread) -> send
 
-Cutting of a batch overlaps sealing of the one before and the sending of segments before that; the
-order of chunks is kept, so neighbours in a file are neighbours in a segment. Each heavy step is one
-hop into a thread per batch, not per chunk; what is small is done in place.
+Chunking a batch overlaps with encrypting the previous one and sending earlier segments. Chunk order
+is preserved, so chunks adjacent in a file are adjacent in a segment. Each expensive step is
+offloaded to a thread once per batch, not per chunk; small batches run on the event loop.
 
-Bounds, over all flows of one `Engine`: plain bytes from being taken up until durable, and segments
-being sent. A flow that must wait for bytes first sends what it holds, so flows cannot starve each
-other. Every byte taken is given back however the flow ends.
+All flows of an `Engine` share two limits: plaintext that is not yet durable, and segments being
+sent. A flow sends the data it holds before it waits for budget, so flows cannot starve each other.
+The budget is always returned, however the flow ends.
 """
 
 from __future__ import annotations
@@ -40,25 +40,25 @@ _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
 _PREPARING_MAX = 3
-"""Batches of one write being sealed at once."""
-_HOP_BYTES = 32 << 10
-"""Cutting and sealing below this (about 60 us) costs less than handing it to a thread."""
+"""Maximum batches of one write that are encrypted concurrently."""
+_OFFLOAD_BYTES = 32 << 10
+"""Chunking and encrypting up to this much (about 60 us) is cheaper than using a thread."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Bounds of one Uploader."""
+    """The batch size and concurrency limits of one `Uploader`."""
 
     batch_bytes: int = 8 << 20
-    """Plain bytes that make a hop; at least 1 MiB."""
+    """Plaintext bytes passed to a worker thread at once; at least 1 MiB."""
     bytes_in_flight: int = 64 << 20
-    """Plain bytes between being taken up and being durable."""
+    """Maximum plaintext that has entered the pipeline and is not yet durable."""
     segments_in_flight: int = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """A chunk of a run."""
+    """One content-defined chunk of the data being written."""
 
     run: int
     offset: int
@@ -67,7 +67,7 @@ class Cut:
 
 
 class Engine:
-    """What all flows of one Uploader share."""
+    """The resources shared by all writes of one `Uploader`."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Engine:
 
 
 class Flow:
-    """One `write` or `pack`. `refs` names every chunk when it has returned."""
+    """The pipeline of one `write` or `pack`; afterwards `refs` locates every chunk."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class Flow:
         fast: bool = False,
         settled: Callable[[], None] = lambda: None,
     ) -> None:
-        """`fast` compresses less; `settled` is called when chunks have got references."""
+        """`fast` selects lighter compression; `settled` is called when `refs` has grown."""
         self._engine = engine
         self._settled = settled
         self._avoid = avoid
@@ -117,18 +117,18 @@ class Flow:
         self._nursery: trio.Nursery
 
     async def write(self, sealer: Sealer, source: Source, cuts: list[Cut] | deque[Cut]) -> None:
-        """Store the source's chunks durably, and add the cuts in order. Raises NoSpace."""
+        """Store the source's chunks durably, appending them to `cuts` in order. Raises NoSpace."""
         try:
             async with open_tasks() as self._nursery:
                 while pieces := await source.take():
                     held = sum(len(piece.data) for piece in pieces)
-                    await self._take(held)
-                    new, left = await self._hop(held, _cut_and_name, sealer, pieces)
+                    await self._acquire(held)
+                    new, left = await self._offload(held, _chunk_and_hash, sealer, pieces)
                     source.put_back(left)
                     cuts.extend(new)
                     batch = _Batch(self._unseen(new), held)
                     self._preparing.append(batch)
-                    self._nursery.start_soon(self._seal, sealer, batch)
+                    self._nursery.start_soon(self._encrypt, sealer, batch)
                     while len(self._preparing) >= _PREPARING_MAX:
                         await self._pack_oldest()
                 await self._drain()
@@ -139,11 +139,11 @@ class Flow:
     async def pack(
         self, sealed: Sequence[Sealed], accept: Callable[[ChunkRef], bool] = lambda _ref: True
     ) -> None:
-        """Store sealed chunks durably; what is there counts if `accept` says so. Raises NoSpace."""
+        """Store encrypted chunks, reusing dedupe hits that `accept` allows. Raises NoSpace."""
         unique = list({chunk.chunk_id: chunk for chunk in sealed}.values())
-        found = await self._engine.dedupe.find([c.chunk_id for c in unique], self._avoid)
+        hits = await self._engine.dedupe.find([c.chunk_id for c in unique], self._avoid)
         for chunk in unique:
-            ref = found.get(chunk.chunk_id)
+            ref = hits.get(chunk.chunk_id)
             same = ref is not None and (ref.raw, ref.key_version) == (chunk.raw, chunk.key_version)
             if ref is not None and same and accept(ref):
                 self.refs[chunk.chunk_id] = ref
@@ -151,7 +151,7 @@ class Flow:
         try:
             async with open_tasks() as self._nursery:
                 for chunk in missing:
-                    await self._take(len(chunk.blob))
+                    await self._acquire(len(chunk.blob))
                     await self._add(chunk)
                     self._open_held += len(chunk.blob)
                 await self._dispatch()
@@ -160,12 +160,12 @@ class Flow:
         self._raise()
 
     def _end(self) -> None:
-        """Give back what is held; nothing is told any more, and nobody kept for it."""
+        """Return the held budget and drop the reference to the progress callback."""
         self._engine.budget.give(self._held)
         self._settled = lambda: None
 
     def _raise(self) -> None:
-        """Raise what failed, and forget it: see `cfs.net.tasks` on cycles."""
+        """Raise and clear the stored error; see `cfs.net.tasks` on reference cycles."""
         if self._error is not None:
             failures, self._error = [self._error], None
             raise failures.pop()
@@ -178,35 +178,35 @@ class Flow:
                 fresh.append(cut)
         return fresh
 
-    async def _take(self, count: int) -> None:
-        """Take budget; before waiting send what is held, for others may wait for that."""
+    async def _acquire(self, count: int) -> None:
+        """Acquire byte budget; before waiting, send held data, as other flows may need it."""
         budget = self._engine.budget
         if not budget.take_now(count):
             await self._drain()
             await budget.take(count)
         self._held += count
 
-    def _give(self, count: int) -> None:
+    def _release(self, count: int) -> None:
         self._held -= count
         self._engine.budget.give(count)
 
-    async def _hop(self, size: int, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
-        if size <= _HOP_BYTES:
+    async def _offload(self, size: int, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+        if size <= _OFFLOAD_BYTES:
             return function(*args)
         return await self._engine.threads.run(function, *args)
 
-    async def _seal(self, sealer: Sealer, batch: _Batch) -> None:
-        found = await self._engine.dedupe.find([c.chunk_id for c in batch.cuts], self._avoid)
+    async def _encrypt(self, sealer: Sealer, batch: _Batch) -> None:
+        hits = await self._engine.dedupe.find([c.chunk_id for c in batch.cuts], self._avoid)
         missing = []
         for cut in batch.cuts:
-            ref = found.get(cut.chunk_id)
+            ref = hits.get(cut.chunk_id)
             if ref is not None and ref.raw == len(cut.plain) and sealer.knows(ref.key_version):
                 self.refs[cut.chunk_id] = ref
             else:
                 missing.append(cut)
         if missing:
             size = sum(len(cut.plain) for cut in missing)
-            batch.sealed = await self._hop(size, _seal_all, sealer, missing, self._fast)
+            batch.sealed = await self._offload(size, _encrypt_all, sealer, missing, self._fast)
         if len(missing) < len(batch.cuts):
             self._settled()
         batch.ready.set()
@@ -221,7 +221,7 @@ class Flow:
         await batch.ready.wait()
         self._preparing.popleft()
         if not batch.sealed:
-            self._give(batch.held)
+            self._release(batch.held)
             return
         for chunk in batch.sealed:
             await self._add(chunk)
@@ -251,7 +251,7 @@ class Flow:
             return
         finally:
             self._engine.sending.release()
-            self._give(held)
+            self._release(held)
         for ref in refs:
             self.refs[ref.chunk_id] = ref
         self._settled()
@@ -260,7 +260,7 @@ class Flow:
 
 @dataclass(slots=True)
 class _Batch:
-    """Chunks on their way to being packed, and the budget they hold."""
+    """Chunks waiting to be packed into a segment, and the byte budget that they hold."""
 
     cuts: list[Cut]
     held: int
@@ -268,8 +268,8 @@ class _Batch:
     ready: trio.Event = field(default_factory=trio.Event)
 
 
-def _cut_and_name(sealer: Sealer, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
-    """Give the cuts, and the bytes that the last piece left."""
+def _chunk_and_hash(sealer: Sealer, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
+    """Chunk and hash pieces; return the chunks and the length of the unchunked tail."""
     cuts = []
     left = 0
     for piece in pieces:
@@ -285,5 +285,5 @@ def _cut_and_name(sealer: Sealer, pieces: Sequence[Piece]) -> tuple[list[Cut], i
     return cuts, left
 
 
-def _seal_all(sealer: Sealer, cuts: Sequence[Cut], fast: bool) -> list[Sealed]:  # noqa: FBT001
+def _encrypt_all(sealer: Sealer, cuts: Sequence[Cut], fast: bool) -> list[Sealed]:  # noqa: FBT001
     return [sealer.seal(cut.plain, cut.chunk_id, fast=fast) for cut in cuts]

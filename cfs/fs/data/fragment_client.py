@@ -1,4 +1,4 @@
-"""The calls to storage nodes, typed. Owns nothing; errors are those of `cfs.core.errors`."""
+"""Stateless, typed RPC calls to storage nodes; errors are those of `cfs.core.errors`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class FragmentClient:
-    """Fragments and the dedupe index of one storage node at a time."""
+    """Calls the fragment and dedupe index methods of storage nodes."""
 
     def __init__(self, pool: Calls) -> None:
         self._pool = pool
@@ -48,7 +48,7 @@ class FragmentClient:
     async def look(
         self, node: int, segment: bytes, index: int, length: int, *, timeout_s: float
     ) -> tuple[FragmentInfo, Buffer]:
-        """Give what a fragment is, and its first bytes."""
+        """Return a fragment's header information and its first `length` bytes."""
         request = GetFragment(segment=segment, index=index, length=length)
         info, payload = await self._pool.call(node, "store.get", request, timeout_s=timeout_s)
         assert isinstance(info, FragmentInfo)
@@ -57,14 +57,14 @@ class FragmentClient:
     async def find(
         self, node: int, chunk_ids: Sequence[bytes], *, timeout_s: float
     ) -> Sequence[ChunkRef | None]:
-        """Ask the node's part of the dedupe index; one answer a chunk, in order."""
+        """Query the node's part of the dedupe index; return one result per chunk, in order."""
         request = FindChunks(chunk_ids=tuple(chunk_ids))
         reply, _ = await self._pool.call(node, "store.find", request, timeout_s=timeout_s)
         assert isinstance(reply, FindChunksReply)
         return reply.refs
 
     async def publish(self, node: int, refs: Sequence[ChunkRef], *, timeout_s: float) -> None:
-        """Tell the node's part of the dedupe index of durable chunks."""
+        """Add durable chunks to the node's part of the dedupe index."""
         await self._pool.call(
             node, "store.publish", PublishChunks(refs=tuple(refs)), timeout_s=timeout_s
         )

@@ -1,13 +1,12 @@
-"""Byte ranges of segments, read from whichever fragments can give them.
+"""Reads byte ranges of segments, reconstructing them from other fragments if necessary.
 
-A healthy read asks the one node whose data fragment has the bytes. When that node is down, slow
-(no answer within `HEDGE_S`), without the fragment or with a damaged one, the same range of `k`
-other fragments gives the bytes; when even those are too few, every member of the group is asked
-for each index, for the placement may just have changed, and once more under a newer map.
+A healthy read goes to the one node whose data fragment holds the range. If that node is down,
+slower than `HEDGE_S`, or has no intact fragment, the range is reconstructed from `k` other
+fragments. If too few respond, every group member is tried for each index, because the placement may
+have just changed, and then again with a newer cluster map.
 
-What comes back is as the nodes' checksums left it. Whether it is the right chunk only the seal
-tells: when it does not match, `alternatives` gives the range as every other choice of fragments has
-it, until the caller is content.
+The data is verified only by the nodes' checksums. Only decryption proves that it is the right
+chunk. If that fails, `alternatives` yields the range from every other combination of fragments.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ from cfs.fs.data.nodes import Nodes
 from cfs.net.tasks import open_tasks
 
 HEDGE_S = 1.0
-PATIENT_S = 10.0
-"""How long the last one that could answer is waited for."""
+LAST_RESORT_TIMEOUT_S = 10.0
+"""Read timeout when no other node is left to try."""
 ANY = -1
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A segment as an extent names it."""
+    """A segment's id, erasure-coding profile and length, as recorded in an extent."""
 
     segment_id: bytes
     profile: Profile
@@ -50,7 +49,7 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class _Range:
-    """The same bytes of each fragment of a segment."""
+    """A byte range at the same offset in each fragment of a segment."""
 
     segment: Segment
     offset: int
@@ -59,17 +58,17 @@ class _Range:
 
 @dataclass(slots=True)
 class ReadCounters:
-    """What reading met."""
+    """Statistics of segment reads."""
 
     reads: int = 0
     bytes_read: int = 0
     degraded: int = 0
-    """Ranges rebuilt, or taken from another than the first replica, because one failed."""
+    """Ranges that were reconstructed, or read from another replica, after a failure."""
     hedged: int = 0
     corrupt_fragments: int = 0
-    """Fragments that a node's checksum refused."""
+    """Fragment reads that failed a storage node's checksum."""
     bad_seals: int = 0
-    """Chunks whose seal did not match at first."""
+    """Chunks that failed authentication on the first attempt."""
 
 
 class Fragments:
@@ -89,10 +88,10 @@ class Fragments:
         self.counters = counters
 
     async def read(self, segment: Segment, at: int, length: int) -> Buffer:
-        """Give bytes `[at, at + length)` of a segment.
+        """Return bytes `[at, at + length)` of a segment.
 
-        Raises Unavailable (nodes did not answer; again later), Corrupt or NotFound (too few good
-        fragments among all that answered).
+        Raises Unavailable if nodes did not respond (retry later), and Corrupt or NotFound if all
+        responded but too few fragments are intact.
         """
         pieces = erasure.locate(at, length, segment.profile, segment.length)
         if len(pieces) == 1:
@@ -117,15 +116,17 @@ class Fragments:
     async def alternatives(
         self, segment: Segment, at: int, length: int
     ) -> AsyncIterator[Callable[[], bytes]]:
-        """Give the range as each other choice of fragments has it, likeliest first.
+        """Yield the range as decoded from each other combination of fragments, likeliest first.
 
-        Each item computes its bytes when called. At most `k + m` fragments are asked, once.
+        Each item computes its bytes when called. At most `k + m` fragments are read, once each.
         """
         profile = segment.profile
         pieces = erasure.locate(at, length, profile, segment.length)
         if profile.data == 1:
             for node in self._nodes.places(segment.segment_id):
-                copy = await self._try(node, _Range(segment, at, length), ANY, PATIENT_S)
+                copy = await self._try(
+                    node, _Range(segment, at, length), ANY, LAST_RESORT_TIMEOUT_S
+                )
                 if not isinstance(copy, CfsError):
                     yield lambda whole=copy: bytes(whole)  # type: ignore[misc]
             return
@@ -142,60 +143,60 @@ class Fragments:
     async def _piece(self, segment: Segment, index: int, offset: int, length: int) -> Buffer:
         self.counters.reads += 1
         self.counters.bytes_read += length
-        where = _Range(segment, offset, length)
+        span = _Range(segment, offset, length)
         if segment.profile.data == 1:
-            return await self._copy(where)
+            return await self._copy(span)
         members = self._nodes.members(segment.segment_id)
         failed: list[CfsError] = []
         if index < len(members) and self._nodes.live(members[index]):
-            got = await self._try(members[index], where, index, HEDGE_S)
-            if not isinstance(got, CfsError):
-                return got
-            failed.append(got)
+            result = await self._try(members[index], span, index, HEDGE_S)
+            if not isinstance(result, CfsError):
+                return result
+            failed.append(result)
         self.counters.degraded += 1
         need = segment.profile.data
         others = [i for i in range(segment.profile.total) if i != index]
         for attempt in range(2):
-            columns = await self._columns(where, others, need, failed)
+            columns = await self._columns(span, others, need, failed)
             if len(columns) >= need:
                 return erasure.reconstruct(index, columns, segment.profile)
-            found = await self._anywhere(where, index, failed)
-            if found is not None:
-                return found
+            data = await self._anywhere(span, index, failed)
+            if data is not None:
+                return data
             if attempt == 0 and not await self._newer_map():
                 break
         raise _worst(failed)
 
-    async def _copy(self, where: _Range) -> Buffer:
+    async def _copy(self, span: _Range) -> Buffer:
         """Read a replicated segment from any member."""
         failed: list[CfsError] = []
         for attempt in range(2):
-            members = self._nodes.places(where.segment.segment_id)
+            members = self._nodes.places(span.segment.segment_id)
             live = [node for node in members if self._nodes.live(node)]
-            for patience_s, nodes in ((HEDGE_S, live), (PATIENT_S, members)):
+            for timeout_s, nodes in ((HEDGE_S, live), (LAST_RESORT_TIMEOUT_S, members)):
                 for node in nodes:
-                    got = await self._try(node, where, ANY, patience_s)
-                    if not isinstance(got, CfsError):
+                    result = await self._try(node, span, ANY, timeout_s)
+                    if not isinstance(result, CfsError):
                         self.counters.degraded += not _only_absent(failed)
-                        return got
-                    failed.append(got)
+                        return result
+                    failed.append(result)
             if attempt == 0 and not await self._newer_map():
                 break
         raise _worst(failed)
 
     async def _columns(
-        self, where: _Range, indexes: Sequence[int], need: int | None, failed: list[CfsError]
+        self, span: _Range, indexes: Sequence[int], need: int | None, failed: list[CfsError]
     ) -> dict[int, Buffer]:
-        """Read the same range of several fragments: of `need` of them, or (None) of all."""
+        """Read the same range from `need` fragments, or from all if `need` is None."""
         columns: dict[int, Buffer] = {}
-        members = self._nodes.members(where.segment.segment_id)
+        members = self._nodes.members(span.segment.segment_id)
 
-        async def fetch(index: int, patience_s: float) -> None:
-            got = await self._try(members[index], where, index, patience_s)
-            if isinstance(got, CfsError):
-                failed.append(got)
+        async def fetch(index: int, timeout_s: float) -> None:
+            result = await self._try(members[index], span, index, timeout_s)
+            if isinstance(result, CfsError):
+                failed.append(result)
             else:
-                columns[index] = got
+                columns[index] = result
 
         placed = [i for i in indexes if i < len(members)]
         placed.sort(key=lambda i: not self._nodes.live(members[i]))
@@ -205,36 +206,36 @@ class Fragments:
             wave, placed = placed[:lacking], placed[lacking:]
             async with open_tasks() as nursery:
                 for index in wave:
-                    nursery.start_soon(fetch, index, HEDGE_S if placed else PATIENT_S)
+                    nursery.start_soon(fetch, index, HEDGE_S if placed else LAST_RESORT_TIMEOUT_S)
         for index in indexes:
             if len(columns) >= wanted:
                 break
             if index not in columns:
-                got = await self._anywhere(where, index, failed)
-                if got is not None:
-                    columns[index] = got
+                result = await self._anywhere(span, index, failed)
+                if result is not None:
+                    columns[index] = result
         return columns
 
-    async def _anywhere(self, where: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
-        """Ask every node that may hold it for one fragment."""
-        for node in self._nodes.places(where.segment.segment_id):
-            got = await self._try(node, where, index, HEDGE_S)
-            if not isinstance(got, CfsError):
-                return got
-            failed.append(got)
+    async def _anywhere(self, span: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
+        """Try to read one fragment from each node that may hold it."""
+        for node in self._nodes.places(span.segment.segment_id):
+            result = await self._try(node, span, index, HEDGE_S)
+            if not isinstance(result, CfsError):
+                return result
+            failed.append(result)
         return None
 
     async def _try(
-        self, node: int, where: _Range, index: int, patience_s: float
+        self, node: int, span: _Range, index: int, timeout_s: float
     ) -> Buffer | CfsError:
         try:
             return await self._client.get(
                 node,
-                where.segment.segment_id,
+                span.segment.segment_id,
                 index,
-                where.offset,
-                where.length,
-                timeout_s=patience_s,
+                span.offset,
+                span.length,
+                timeout_s=timeout_s,
             )
         except (NotFound, Corrupt) as error:
             self.counters.corrupt_fragments += isinstance(error, Corrupt)
@@ -272,16 +273,16 @@ def _assemble(
 
 
 def _only_absent(failed: Sequence[CfsError]) -> bool:
-    """Tell whether nothing worse was met than members that never held a copy."""
+    """Return whether all errors only say that a node has no replica."""
     return all(isinstance(error, NotFound) for error in failed)
 
 
 def _worst(failed: Sequence[CfsError]) -> CfsError:
-    """Choose what to tell the caller: whatever may pass comes first."""
+    """Choose the error to raise, preferring transient errors so that the caller retries."""
     for error in failed:
         if not isinstance(error, Corrupt | NotFound | Malformed | Refused):
             return Unavailable(f"too few fragments can be read now: {error}")
     for error in failed:
         if isinstance(error, Corrupt):
             return error
-    return failed[0] if failed else Unavailable("no storage node is placed for this segment")
+    return failed[0] if failed else Unavailable("no storage node is assigned to this segment")

@@ -1,12 +1,12 @@
-"""Gathering: small writes that come while others are on their way travel together, as one write.
+"""Combines concurrent small writes into one upload, like a group commit.
 
-Each write of its own costs a question to the dedupe index, a segment with its fragments, and a
-notice to the index: for a tree of small files that is most of the work. So a write goes at once
-when few are under way, and otherwise waits for one of them to end and then takes along all that
-have come meanwhile: as with the group commit of a log, nobody waits for company.
+Each upload costs a dedupe query, a segment with its fragments, and an index update, which is most
+of the work for a tree of small files. A write starts immediately if few uploads are in flight.
+Otherwise it waits for one to finish and joins all writes that arrived meanwhile in one *round*. No
+write is delayed just to fill a round.
 
-One of the writers carries a round for all. When any of a round is cancelled, its bytes may change
-as soon as it has returned, so the round is ended first; the others go again in the next.
+One of the writers runs the round for all. A cancelled writer's buffer may change as soon as it
+returns, so its round is aborted first, and the other writers retry in the next round.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from cfs.core.errors import CfsError
 from cfs.fs.data.source import Run
 
 SMALL_BYTES_MAX = 512 << 10
-"""A write up to this long is gathered; longer ones are worth a segment of their own."""
+"""Writes up to this size are batched; larger ones justify their own segment."""
 ROUND_BYTES_MAX = 2 << 20
-"""Plain bytes of a round: about a segment."""
+"""Maximum plaintext in one batch of writes: about one segment."""
 ROUNDS_MAX = 2
-"""Under way at once: one is prepared while the disks sync another."""
+"""Maximum concurrent batches: one is prepared while the disks sync another."""
 
 Write = Callable[[Sequence[Run]], Awaitable[list[list[Extent]]]]
 
 
 @dataclass(slots=True, eq=False)
 class _Writer:
-    """One caller: its runs and, later, its extents or its error."""
+    """One caller's data in a batched write and, later, its extents or error."""
 
     runs: Sequence[Run]
     size: int
@@ -49,7 +49,7 @@ class _Writer:
 
 @dataclass(slots=True, eq=False)
 class _Round:
-    """Writes that travel together."""
+    """A batch of writes that are uploaded together."""
 
     writers: list[_Writer]
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -57,83 +57,83 @@ class _Round:
 
 
 class Gathering:
-    """Joins the small writes of one Uploader."""
+    """Batches the small writes of one `Uploader`."""
 
     def __init__(self, write: Write) -> None:
-        """`write` makes runs durable; its errors are told to everybody of a round."""
+        """`write` stores a batch durably; its error is raised to every writer in the batch."""
         self._write = write
-        self._line: list[_Writer] = []
-        self._under_way = 0
+        self._queue: list[_Writer] = []
+        self._in_flight = 0
 
     async def write(self, runs: Sequence[Run], size: int) -> list[list[Extent]]:
-        """Make runs of `size` bytes durable; give each run's extents. Raises as `Uploader.write`.
+        """Store runs totalling `size` bytes; return each run's extents.
 
-        Returned or cancelled, nothing reads the runs any more.
+        After a return or cancellation the runs are no longer read. Raises as `Uploader.write`.
         """
         writer = _Writer(runs, size)
-        self._line.append(writer)
+        self._queue.append(writer)
         try:
-            await trio.lowlevel.checkpoint()  # whoever begins in this instant comes along
+            await trio.lowlevel.checkpoint()  # lets writers of the same scheduler tick join
             while not writer.answered:
-                if writer.round is None and self._under_way < ROUNDS_MAX:
-                    await self._carry(self._next_round())
+                if writer.round is None and self._in_flight < ROUNDS_MAX:
+                    await self._run_round(self._next_round())
                 else:
                     await writer.turn.wait()
         finally:
             await self._leave(writer)
         if writer.error is not None:
             failures, writer.error = [writer.error], None
-            raise failures.pop()  # kept, it would be a cycle: see `cfs.net.tasks`
+            raise failures.pop()  # avoids a reference cycle; see `cfs.net.tasks`
         assert writer.extents is not None
         return writer.extents
 
     def _next_round(self) -> _Round:
         size = 0
         count = 0
-        for writer in self._line:
+        for writer in self._queue:
             size += writer.size
             if count and size > ROUND_BYTES_MAX:
                 break
             count += 1
-        chosen = _Round(self._line[:count])
-        del self._line[:count]
-        for writer in chosen.writers:
-            writer.round = chosen
-        return chosen
+        batch = _Round(self._queue[:count])
+        del self._queue[:count]
+        for writer in batch.writers:
+            writer.round = batch
+        return batch
 
-    async def _carry(self, chosen: _Round) -> None:
-        self._under_way += 1
+    async def _run_round(self, batch: _Round) -> None:
+        self._in_flight += 1
         try:
-            with chosen.scope:
-                lists = await self._write([run for w in chosen.writers for run in w.runs])
-                for writer in chosen.writers:
+            with batch.scope:
+                lists = await self._write([run for w in batch.writers for run in w.runs])
+                for writer in batch.writers:
                     writer.extents, lists = lists[: len(writer.runs)], lists[len(writer.runs) :]
         except CfsError as error:
-            for writer in chosen.writers:
+            for writer in batch.writers:
                 writer.error = error
         finally:
-            self._under_way -= 1
-            chosen.over.set()
-            again = [w for w in chosen.writers if not (w.answered or w.leaving)]
-            for writer in again:
+            self._in_flight -= 1
+            batch.over.set()
+            retrying = [w for w in batch.writers if not (w.answered or w.leaving)]
+            for writer in retrying:
                 writer.round = None
-            self._line[:0] = again
-            for writer in (*chosen.writers, *self._line[:1]):
+            self._queue[:0] = retrying
+            for writer in (*batch.writers, *self._queue[:1]):
                 writer.turn.set()
                 writer.turn = trio.Event()
 
     async def _leave(self, writer: _Writer) -> None:
-        """See to it that nothing reads the writer's runs any more."""
+        """Detach a writer, making sure that its buffers are no longer read."""
         if writer.answered:
-            writer.round = None  # it refers to all its writers
+            writer.round = None  # the round refers to all its writers
             return
         if writer.round is None:
-            self._line.remove(writer)
+            self._queue.remove(writer)
         else:
             writer.leaving = True
             writer.round.scope.cancel()
             with trio.CancelScope(shield=True):
                 await writer.round.over.wait()
-        if self._line:  # it may have been this one's turn to carry
-            self._line[0].turn.set()
-            self._line[0].turn = trio.Event()
+        if self._queue:  # this writer may have been woken to run the next round
+            self._queue[0].turn.set()
+            self._queue[0].turn = trio.Event()

@@ -1,10 +1,11 @@
-"""Which storage nodes are worth asking now: the map's word, and what this process has just seen.
+"""Tracks usable storage nodes, from the cluster map and this process's recent calls.
 
-A node that failed a call is *suspect*, one that answered NoSpace *full*, each for a few seconds:
-long enough to send what is in hand elsewhere, short enough that a node that is back is used again.
-Nodes that the status says are filling up are *spared* as long as others have room: asking them only
-to be refused would leave a segment's other fragments on the disks that have some.
-Nothing here is more than a preference: readers still ask a suspect node when no other can answer.
+A node is *suspect* after a failed call and *full* after NoSpace, each for a few seconds: long
+enough to send pending data elsewhere, short enough to reuse a recovered node. Nodes reported as
+nearly full are *spared* while others have space, because a refused fragment would leave the
+segment's other fragments as garbage on the remaining disks.
+
+These are only preferences: readers still try a suspect node if no other can serve them.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Nodes:
 
     @property
     def map(self) -> ClusterMap:
-        """The cluster map in force."""
+        """The current cluster map."""
         current = self._source()
         if current is not self._map:
             self._map = current
@@ -47,14 +48,14 @@ class Nodes:
         return current
 
     def members(self, segment: bytes) -> tuple[int, ...]:
-        """Give the members of a segment's placement group in fragment order; () without groups."""
+        """Return a segment's placement group members in fragment order; () without groups."""
         placement = self.map.placement
         if not placement:
             return ()
         return placement[placement_group_of(SegmentId(segment), len(placement))]
 
     def places(self, segment: bytes) -> tuple[int, ...]:
-        """Give every node that may hold fragments: the members, and the other side of a move."""
+        """Return all nodes that may hold a segment's fragments, including during a migration."""
         members = self.members(segment)
         if not self.map.moves:
             return members
@@ -65,44 +66,44 @@ class Nodes:
         return (*members, move.source if move.switched else move.target)
 
     def live(self, node: int) -> bool:
-        """Tell whether the map calls the node serving and no call to it has just failed."""
+        """Return whether a node is serving according to the map and has not failed recently."""
         if self._source() is not self._map:
             self.map  # noqa: B018 - reading it brings `_serving` up to date
         return node in self._serving and not _marked(self._suspect_until, node)
 
     def writable(self, node: int) -> bool:
-        """Tell whether the node is live and has not just refused a fragment for want of room."""
+        """Return whether a node is live and has not recently reported NoSpace."""
         return self.live(node) and not _marked(self._full_until, node)
 
     def roomy(self, node: int) -> bool:
-        """Tell whether the node is writable and not to be spared."""
+        """Return whether a node is writable and not nearly full."""
         return node not in self._spared and self.writable(node)
 
     def spare(self, nodes: Iterable[int]) -> None:
-        """Write to these, and no others, only when it cannot be done without them."""
+        """Set the nodes that receive writes only when there is no alternative."""
         self._spared = frozenset(nodes)
 
     def suspect(self, node: int) -> None:
-        """Note a failed call."""
+        """Avoid a node for a few seconds after a failed call."""
         self._suspect_until[node] = trio.current_time() + SUSPECT_S
 
     def full(self, node: int) -> None:
-        """Note an answer of NoSpace."""
+        """Avoid writing to a node for a few seconds after it reported NoSpace."""
         self._full_until[node] = trio.current_time() + FULL_S
 
     def live_domains(self) -> tuple[int, int]:
-        """Count failure domains of placed nodes: with a live one, and with one that may have room.
+        """Return how many failure domains have a live node, and how many may have free space.
 
-        A suspect node may: it is asked again in a moment.
+        A suspect node counts towards the second number, because it is retried shortly.
         """
         placed = {node for group in self.map.placement for node in group}
         live = {self._by_id[node].domain for node in placed if self.live(node)}
-        roomy = {
+        with_space = {
             self._by_id[node].domain
             for node in placed & self._serving
             if not _marked(self._full_until, node)
         }
-        return len(live), len(roomy)
+        return len(live), len(with_space)
 
 
 def _marked(until: dict[int, float], node: int) -> bool:

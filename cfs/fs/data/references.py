@@ -1,13 +1,14 @@
-"""Which references of the dedupe index are believed, and why.
+"""Verifies chunk references returned by the dedupe index.
 
-An index lies on one storage node, which may be damaged or lie. So a reference counts when
+Each part of the index is on one storage node, which may be damaged or malicious. A reference is
+therefore accepted only if
 
-* the segment itself names the chunk in that place (`tables`), and
-* it has the proof of a client that published it (`cfs.core.data.proof`). Without one, or with a
-  wrong one, the chunk is read once and its tag verified, which is as good; it is then published
-  anew with a proof.
+* the segment's own table lists the chunk at that position (`tables`), and
+* it carries a proof from the client that published it (`cfs.core.data.proof`). If the proof is
+  missing or wrong, the chunk is read once and authenticated, which is equivalent, and the reference
+  is republished with a proof.
 
-Whoever has no key (packing, compaction) goes by the tables alone.
+Processes without the key (packing, compaction) rely on the tables alone.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
 READ_S = 5.0
-"""For the chunks without proof of one question: up to 8 MiB, or 1,024 small ones."""
-AT_ONCE = 8
+"""Timeout for reading one query's unproven chunks: up to 8 MiB, or 1,024 small chunks."""
+CONCURRENCY = 8
 
 
 class References:
-    """Believes references, or does not."""
+    """Verifies references from the dedupe index before they are used."""
 
     def __init__(
         self,
@@ -49,43 +50,43 @@ class References:
         self._threads = threads
         self._sealer = sealer
         self.read = 0
-        """Chunks that were read for want of a proof."""
+        """Number of chunks that were read because their reference had no valid proof."""
 
     async def believed(
         self, refs: Collection[ChunkRef]
     ) -> tuple[list[ChunkRef], Sequence[ChunkRef]]:
-        """Give the references that are true, and those of them to publish with a proof."""
-        true = await self._tables.confirmed(refs)
+        """Return the valid references, and those of them to republish with a proof."""
+        confirmed = await self._tables.confirmed(refs)
         sealer = self._sealer()
         if sealer is None:
-            return true, ()
-        proved = [ref for ref in true if sealer.is_proved(ref)]
-        if len(proved) == len(true):
-            return true, ()
-        known = {ref.chunk_id for ref in proved}
-        opened = await self._opened(
+            return confirmed, ()
+        proved = [ref for ref in confirmed if sealer.is_proved(ref)]
+        if len(proved) == len(confirmed):
+            return confirmed, ()
+        proved_ids = {ref.chunk_id for ref in proved}
+        authentic = await self._authenticate(
             sealer,
-            [r for r in true if r.chunk_id not in known and sealer.knows(r.key_version)],
+            [r for r in confirmed if r.chunk_id not in proved_ids and sealer.knows(r.key_version)],
         )
-        return proved + opened, self.prove(opened)
+        return proved + authentic, self.prove(authentic)
 
     def prove(self, refs: Sequence[ChunkRef]) -> Sequence[ChunkRef]:
-        """Give references as they are published: with proofs, where the key is here."""
+        """Return the references with proofs attached, if this process has the key."""
         sealer = self._sealer()
         return refs if sealer is None else [sealer.prove(ref) for ref in refs]
 
-    async def _opened(self, sealer: Sealer, refs: Sequence[ChunkRef]) -> list[ChunkRef]:
-        """Read chunks; give the references of those that are what they should be."""
-        opened: list[ChunkRef] = []
-        limiter = trio.CapacityLimiter(AT_ONCE)
+    async def _authenticate(self, sealer: Sealer, refs: Sequence[ChunkRef]) -> list[ChunkRef]:
+        """Read chunks and return the references of those that authenticate."""
+        authentic: list[ChunkRef] = []
+        limiter = trio.CapacityLimiter(CONCURRENCY)
 
-        async def look(ref: ChunkRef) -> None:
+        async def check(ref: ChunkRef) -> None:
             async with limiter:
                 segment = Segment(ref.segment, Profile(ref.data, ref.parity), ref.segment_length)
                 try:
                     blob: Buffer = await self._fragments.read(segment, ref.at, ref.stored)
                     if await self._threads.run(sealer.vouches, ref, blob):
-                        opened.append(ref)
+                        authentic.append(ref)
                 except CfsError:
                     return
 
@@ -93,5 +94,5 @@ class References:
         with trio.move_on_after(READ_S):
             async with open_tasks() as nursery:
                 for ref in refs:
-                    nursery.start_soon(look, ref)
-        return opened
+                    nursery.start_soon(check, ref)
+        return authentic

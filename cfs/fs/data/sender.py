@@ -1,15 +1,14 @@
-"""One segment to its nodes: which id, which form, which members, and what to do when some fail.
+"""Stores one segment: chooses its id, encoding and nodes, and handles node failures.
 
-A segment goes erasure coded to all members of its group, or, when it is tiny or no group that was
-tried has all members live and with room, as `m + 1` copies to the first live members. Either way it
-survives the loss of any `m` nodes from the moment `send` returns.
+A segment is erasure-coded across all members of its placement group. If it is tiny, or no group
+tried has all members live and with free space, it is stored as `m + 1` replicas on the first live
+members. Either way it survives the loss of any `m` nodes once `send` returns.
 
-What could not be wholly stored is abandoned (the collector finds it) and sent again under another
-id: ids (session, sequence) are never used twice, whatever became of the first try. Ids cost
-nothing, so the next is searched for among several until its group suits.
+A partly stored segment is left to the garbage collector and resent under a new id; ids (session,
+sequence) are never reused. Ids are free, so several are tried until one maps to a suitable group.
 
-With fewer than `m + 1` live domains it waits, asking for a newer map, until the caller cancels;
-with enough live domains but too few with room it raises NoSpace at once.
+With fewer than `m + 1` live failure domains the sender waits and refreshes the map until cancelled.
+With enough live domains but too few with free space it raises NoSpace immediately.
 """
 
 from __future__ import annotations
@@ -43,20 +42,20 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 REPLICATE_BYTES_MAX = 64 << 10
-"""Segments up to this size are replicated: one small write a node, no coding."""
+"""Segments up to this size are replicated: one small write per node, no erasure coding."""
 PUT_TIMEOUT_S = 5.0
 FAILURE_GRACE_S = 0.2
-"""How long the other puts of a segment may still finish, or fail and be learnt from."""
+"""After one fragment write fails, how long the others may take to finish or fail."""
 TRIALS = 32
-"""Ids tried for a group whose members are all live."""
-AGAIN_S = 0.1
-"""A node that does not answer is tried once more after this: it may have been busy for a moment."""
-SAID_EVERY_S = 60.0
-"""How often the log says that writes wait for storage nodes."""
+"""Number of segment ids tried to find a placement group whose members are all live."""
+PUT_RETRY_S = 0.1
+"""Delay before the single retry on an unavailable node, which may have been briefly busy."""
+LOG_INTERVAL_S = 60.0
+"""Interval between log warnings that writes are waiting for storage nodes."""
 _RETRY_S_MIN = 0.05
 _RETRY_S_MAX = 1.0
-_HOP_BYTES = 256 << 10
-"""Building and coding below this (about 70 us) costs less than handing it to a thread."""
+_OFFLOAD_BYTES = 256 << 10
+"""Encoding a segment up to this size (about 70 us) is cheaper than using a thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +63,14 @@ class _Plan:
     segment: SegmentId
     profile: Profile
     nodes: tuple[int, ...]
-    """Where fragment 0, 1, ... go."""
+    """The destination node of each fragment, by index."""
     epoch: int
-    """Of the map that says so."""
+    """Epoch of the cluster map that the placement was taken from."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Form:
-    """A segment as built and coded under one profile."""
+class _Encoded:
+    """A segment encoded into fragments with one erasure-coding profile."""
 
     length: int
     rows: list[container.Row]
@@ -80,7 +79,7 @@ class _Form:
 
 @dataclass(slots=True)
 class SendCounters:
-    """What became of segments."""
+    """Statistics of segment writes."""
 
     segments: int = 0
     replicated: int = 0
@@ -89,7 +88,7 @@ class SendCounters:
 
 
 class Sender:
-    """Makes segments durable."""
+    """Writes segments durably to the storage nodes."""
 
     def __init__(
         self,
@@ -106,12 +105,12 @@ class Sender:
         self._session = session
         self._refresh = refresh
         self._sequence = 0
-        self._say_at = 0.0
+        self._next_log_at = 0.0
         self.counters = SendCounters()
         self.waits = Waits()
 
     async def send(self, chunks: Sequence[Sealed], *, repair: bool = False) -> list[ChunkRef]:
-        """Store the chunks as one segment, and give their references in order once it is durable.
+        """Store the chunks durably as one segment, and return their references in order.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
         """
@@ -122,25 +121,25 @@ class Sender:
         blob_bytes = sum(len(chunk.blob) for chunk in chunks)
         length = container.built_length(len(chunks), blob_bytes)
         raw = sum(chunk.raw for chunk in chunks)
-        forms: dict[Profile, _Form] = {}
+        encodings: dict[Profile, _Encoded] = {}
         delay_s = _RETRY_S_MIN
         while True:
             plan = self._plan(length)
             if plan is None:
                 if delay_s == _RETRY_S_MAX:
-                    self._say_waiting()
+                    self._log_waiting()
                 await self._refresh_quietly()
                 await trio.sleep(delay_s)
                 delay_s = min(delay_s * 2, _RETRY_S_MAX)
                 continue
-            form = forms.get(plan.profile)
-            if form is None:
-                if length <= _HOP_BYTES:
-                    form = _form(chunks, plan.profile)
+            encoded = encodings.get(plan.profile)
+            if encoded is None:
+                if length <= _OFFLOAD_BYTES:
+                    encoded = _encode(chunks, plan.profile)
                 else:
-                    form = await self._threads.run(_form, chunks, plan.profile)
-                forms[plan.profile] = form
-            if await self._store(plan, form, raw, blob_bytes, repair=repair):
+                    encoded = await self._threads.run(_encode, chunks, plan.profile)
+                encodings[plan.profile] = encoded
+            if await self._store(plan, encoded, raw, blob_bytes, repair=repair):
                 break
         self.counters.segments += 1
         self.counters.sealed_bytes += blob_bytes
@@ -157,11 +156,11 @@ class Sender:
                 raw=row.raw,
                 key_version=row.key_version,
             )
-            for row in form.rows
+            for row in encoded.rows
         ]
 
     def _plan(self, segment_length: int) -> _Plan | None:
-        """Choose an id; None: wait. Raises NoSpace."""
+        """Choose a segment id and its nodes, or return None to wait. Raises NoSpace."""
         nodes = self._nodes
         if not nodes.map.placement:
             return None
@@ -169,16 +168,16 @@ class Sender:
             if (plan := self._find(segment_length, usable)) is not None:
                 return plan
         copies = nodes.map.profile.parity + 1
-        live, roomy = nodes.live_domains()
-        if live >= copies and roomy < live:
+        live, with_space = nodes.live_domains()
+        if live >= copies and with_space < live:
             raise NoSpace(
-                f"{roomy} of {live} live failure domains have room where {copies} are needed; "
-                "delete files or add storage"
+                f"{with_space} of {live} live failure domains have free space, but {copies} "
+                "are needed; delete files or add storage"
             )
         return None
 
     def _find(self, segment_length: int, is_usable: Callable[[int], bool]) -> _Plan | None:
-        """Choose an id whose group has enough usable nodes."""
+        """Choose a segment id whose placement group has enough usable nodes."""
         nodes = self._nodes
         profile = nodes.map.profile
         copies = profile.parity + 1
@@ -207,10 +206,10 @@ class Sender:
         return chosen
 
     async def _store(
-        self, plan: _Plan, form: _Form, raw: int, sealed: int, *, repair: bool
+        self, plan: _Plan, encoded: _Encoded, raw: int, sealed: int, *, repair: bool
     ) -> bool:
-        """Put every fragment; False when one failed and what it taught is noted."""
-        fragments = form.fragments
+        """Write all fragments; on failure, mark the failed nodes and return False."""
+        fragments = encoded.fragments
         failed: list[CfsError] = []
 
         async def put(index: int, node: int) -> None:
@@ -219,7 +218,7 @@ class Sender:
                 index=index,
                 data=plan.profile.data,
                 parity=plan.profile.parity,
-                segment_length=form.length,
+                segment_length=encoded.length,
                 raw_bytes=raw,
                 sealed_bytes=sealed,
                 repair=repair,
@@ -229,11 +228,11 @@ class Sender:
                 try:
                     await self._client.put(node, header, fragments[index], timeout_s=PUT_TIMEOUT_S)
                 except Unavailable:
-                    await trio.sleep(AGAIN_S)
+                    await trio.sleep(PUT_RETRY_S)
                     await self._client.put(node, header, fragments[index], timeout_s=PUT_TIMEOUT_S)
             except CfsError as error:
                 failed.append(error)
-                self._learn(node, error)
+                self._mark_node(node, error)
                 grace = trio.current_time() + FAILURE_GRACE_S
                 scope = nursery.cancel_scope
                 scope.deadline = min(scope.deadline, grace)
@@ -246,7 +245,7 @@ class Sender:
         self.counters.abandoned += 1
         final = [error for error in failed if isinstance(error, Refused | Malformed)][:1]
         is_stale = any(isinstance(error, StaleEpoch) for error in failed)
-        failed.clear()  # kept, errors would keep the fragments: see `cfs.net.tasks`
+        failed.clear()  # the errors would keep the fragments alive; see `cfs.net.tasks`
         if final:
             raise final.pop()
         if is_stale:
@@ -254,7 +253,7 @@ class Sender:
             await trio.sleep(_RETRY_S_MIN)
         return False
 
-    def _learn(self, node: int, error: CfsError) -> None:
+    def _mark_node(self, node: int, error: CfsError) -> None:
         match error:
             case NoSpace():
                 self._nodes.full(node)
@@ -263,16 +262,16 @@ class Sender:
             case _:
                 self._nodes.suspect(node)
 
-    def _say_waiting(self) -> None:
+    def _log_waiting(self) -> None:
         now = trio.current_time()
-        if now >= self._say_at:
-            self._say_at = now + SAID_EVERY_S
+        if now >= self._next_log_at:
+            self._next_log_at = now + LOG_INTERVAL_S
             live, _ = self._nodes.live_domains()
             needed = self._nodes.map.profile.parity + 1
             _LOG.warning("writes_wait_for_storage", live_domains=live, needed=needed)
 
     async def _refresh_quietly(self) -> None:
-        """Ask for a newer map. Without an answer the one in hand is used on."""
+        """Try to refresh the cluster map, keeping the current one on failure."""
         try:
             with trio.move_on_after(_RETRY_S_MAX):
                 await self._refresh()
@@ -280,6 +279,6 @@ class Sender:
             pass
 
 
-def _form(chunks: Sequence[Sealed], profile: Profile) -> _Form:
+def _encode(chunks: Sequence[Sealed], profile: Profile) -> _Encoded:
     segment, rows = container.build(chunks)
-    return _Form(len(segment), rows, erasure.encode(segment, profile))
+    return _Encoded(len(segment), rows, erasure.encode(segment, profile))

@@ -1,9 +1,9 @@
-"""Where the bytes of a write come from: dealt out in pieces, each a hop into a thread.
+"""Splits the input of a write into pieces for the chunking thread.
 
-`Runs` are there as a whole. A `Stream` comes as its `Feed` gives it, in parts that follow one
-another in the file. What a piece leaves without a cut is put back and comes again in front of the
-next. Parts that lie side by side in memory are dealt without a copy; where two do not, only what is
-left of the first and a megabyte of the second are joined.
+`Runs` holds data that is fully available. A `Stream` receives consecutive parts of a file from its
+`Feed`. The tail of a piece after its last chunk boundary is put back and prepended to the next
+piece. Parts that are contiguous in memory are passed on without a copy; otherwise only the rest of
+the first part and one megabyte of the second are joined.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from cfs.core.api.meta import Extent
 from cfs.fs.data.fragment_client import Buffer
 
 PIECE_BYTES_MIN = 1 << 20
-"""Four of the largest chunks: a piece is not split to be less, so that every one has a cut."""
+"""Minimum size of a split piece: four maximal chunks, so that it has a chunk boundary."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Bytes to write. They must not change until `write` returns."""
+    """Contiguous data to write at a file offset; must not change until `write` returns."""
 
     offset: int
     data: Buffer
@@ -30,7 +30,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Bytes `[start, stop)` of `slab`; those of a later part may follow them there."""
+    """Bytes `[start, stop)` of a memory slab; the next part may be contiguous with them."""
 
     slab: memoryview
     start: int
@@ -39,7 +39,7 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Part of a run. `last`: what remains without a cut is a chunk all the same."""
+    """A slice of data to be chunked; with `last`, its tail also becomes a chunk."""
 
     run: int
     offset: int
@@ -48,44 +48,44 @@ class Piece:
 
 
 class Feed(Protocol):
-    """Who writes a stream."""
+    """The producer of a streaming upload."""
 
     @property
     def offset(self) -> int:
-        """Where in the file the stream begins."""
+        """The file offset at which the stream starts."""
         ...
 
     async def next(self) -> Part | None:
-        """Give what follows, which must not change until it has landed; None: nothing does."""
+        """Return the next part, or None at the end; a part must not change until durable."""
         ...
 
     @property
     def whole(self) -> bool:
-        """Whether, once nothing follows, the bytes behind the last cut are a chunk all the same.
+        """Whether the data after the stream's last chunk boundary is stored too.
 
-        If not they are left to the feed, which sends them again when there is more.
+        If not, the feed keeps that tail and sends it again with more data.
         """
         ...
 
     def landed(self, extents: Sequence[Extent]) -> None:
-        """Hear what is durable: extents that follow those told before."""
+        """Receive the next extents that have become durable, in file order."""
         ...
 
 
 class Source(Protocol):
-    """Deals out pieces."""
+    """Supplies the data of a write in batches for chunking."""
 
     async def take(self) -> list[Piece]:
-        """Give the next batch; empty at the end. Only its last piece may end without a cut."""
+        """Return the next batch, empty at the end; only its last piece may leave a tail."""
         ...
 
     def put_back(self, count: int) -> None:
-        """Take back what the last piece left without a cut, unless its run ended there."""
+        """Take back the last piece's unchunked tail, unless its run ended there."""
         ...
 
 
 class Runs:
-    """Deals runs out, several to a batch where they are small."""
+    """A `Source` over complete runs of data; small runs share a batch."""
 
     def __init__(self, runs: Sequence[Run], batch_bytes: int) -> None:
         self._runs = runs
@@ -95,20 +95,20 @@ class Runs:
         self._ended_inside = False
 
     async def take(self) -> list[Piece]:
-        """See `Source.take`."""
+        """Return the next batch of pieces; empty at the end."""
         pieces: list[Piece] = []
-        room = self._batch_bytes
+        bytes_left = self._batch_bytes
         self._ended_inside = False
-        while self._run < len(self._runs) and room > 0:
+        while self._run < len(self._runs) and bytes_left > 0:
             run = self._runs[self._run]
             rest = len(run.data) - self._at
-            if rest > room and room < PIECE_BYTES_MIN:
+            if rest > bytes_left and bytes_left < PIECE_BYTES_MIN:
                 break
-            taken = min(rest, room)
+            taken = min(rest, bytes_left)
             if taken:
                 view = memoryview(run.data)[self._at : self._at + taken]
                 pieces.append(Piece(self._run, run.offset + self._at, view, taken == rest))
-            room -= taken
+            bytes_left -= taken
             if taken < rest:
                 self._at += taken
                 self._ended_inside = True
@@ -118,13 +118,13 @@ class Runs:
         return pieces
 
     def put_back(self, count: int) -> None:
-        """See `Source.put_back`."""
+        """Rewind over the last piece's unchunked tail, unless its run ended there."""
         if self._ended_inside:
             self._at -= count
 
 
 class Stream:
-    """Deals out what a feed gives."""
+    """A `Source` over data that is still arriving from a `Feed`."""
 
     def __init__(self, feed: Feed, batch_bytes: int) -> None:
         self._feed = feed
@@ -135,12 +135,12 @@ class Stream:
         self._fed = True
         self._ended = False
         self._end = Part(memoryview(b""), 0, 0)
-        """What the last piece took of the last part it touched."""
+        """The slice of the last input part that went into the previous piece."""
         self._joined: memoryview | None = None
-        """The last piece, where it was joined."""
+        """The previous piece, if it was copied together from several parts."""
 
     async def take(self) -> list[Piece]:
-        """See `Source.take`."""
+        """Wait for a batch of data and return it as one piece; empty at the end."""
         while self._fed and self._size < self._batch_bytes:
             part = await self._feed.next()
             if part is None:
@@ -149,7 +149,7 @@ class Stream:
                 self._append(part)
         if self._ended or not self._size:
             return []
-        data = self._deal()
+        data = self._next_piece()
         self._size -= len(data)
         self._ended = not self._fed and not self._size
         piece = Piece(0, self._offset, data, self._ended and self._feed.whole)
@@ -157,7 +157,7 @@ class Stream:
         return [piece]
 
     def put_back(self, count: int) -> None:
-        """See `Source.put_back`."""
+        """Prepend the last piece's unchunked tail to the buffered input."""
         if not count:
             return
         end = self._end
@@ -183,28 +183,28 @@ class Stream:
         else:
             self._parts.append(part)
 
-    def _deal(self) -> memoryview:
-        """Take the next piece off the parts."""
+    def _next_piece(self) -> memoryview:
+        """Remove and return the next piece from the buffered input."""
         front = self._parts[0]
         size = front.stop - front.start
         self._joined = None
         if size >= PIECE_BYTES_MIN or len(self._parts) == 1:
-            return self._off(min(size, self._batch_bytes))
-        views = [self._off(size)]
+            return self._consume(min(size, self._batch_bytes))
+        views = [self._consume(size)]
         while self._parts and size < self._batch_bytes:
             front = self._parts[0]
             count = front.stop - front.start
             whole = count <= PIECE_BYTES_MIN and size + count <= self._batch_bytes
             if not whole and size >= PIECE_BYTES_MIN:
                 break
-            views.append(self._off(min(count, PIECE_BYTES_MIN)))
+            views.append(self._consume(min(count, PIECE_BYTES_MIN)))
             size += len(views[-1])
             if not whole:
                 break
         self._joined = memoryview(b"".join(views))
         return self._joined
 
-    def _off(self, count: int) -> memoryview:
+    def _consume(self, count: int) -> memoryview:
         part = self._parts[0]
         stop = part.start + count
         if stop == part.stop:

@@ -1,10 +1,10 @@
-"""What lies in segments, by their own tables: looked at before a segment is referred to.
+"""Checks dedupe references against the chunk tables of their segments.
 
-An entry of the dedupe index is somebody's word: of the client that published it, and of the one
-storage node that keeps it. Were it false, a file would refer to bytes that are nowhere, and the
-write that made it would have been acknowledged. So a reference counts when the segment itself names
-the chunk in that place, asked of a node that holds its beginning. One that cannot be looked at in
-time is a miss: it costs space.
+An index entry is only a claim by the client that published it and the one storage node that holds
+it. A false entry would make an acknowledged write refer to data that does not exist. So a reference
+is accepted only if the segment's own table, read from a node that holds the start of the segment,
+lists the chunk at that position. A table that cannot be read in time is a miss, which only costs
+space.
 """
 
 from __future__ import annotations
@@ -23,48 +23,48 @@ from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.nodes import Nodes
 from cfs.net.tasks import open_tasks
 
-KNOWN_MAX = 1024
-"""Segments whose tables are kept, as a hash a chunk: a few MiB."""
+CACHED_MAX = 1024
+"""Maximum cached segment tables, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
-"""Read at first: the table of a segment of up to 78 chunks."""
+"""Size of the first read of a segment, enough for a table of 78 chunks."""
 LOOK_S = 0.5
-"""As patient as two questions to the index."""
-AT_ONCE = 16
+"""Timeout for reading segment tables: twice that of a dedupe index query."""
+CONCURRENCY = 16
 
 
 class Tables:
-    """The tables of segments that others wrote."""
+    """Reads and caches the chunk tables of stored segments."""
 
     def __init__(self, client: FragmentClient, nodes: Nodes) -> None:
         self._client = client
         self._nodes = nodes
-        self._known: OrderedDict[tuple[bytes, int, int, int], frozenset[int]] = OrderedDict()
+        self._cache: OrderedDict[tuple[bytes, int, int, int], frozenset[int]] = OrderedDict()
 
     async def confirmed(self, refs: Collection[ChunkRef]) -> list[ChunkRef]:
-        """Give the references that are true."""
-        unknown = {_form(ref): ref for ref in refs if _form(ref) not in self._known}
+        """Return the references that their segments' tables confirm."""
+        unknown = {_cache_key(ref): ref for ref in refs if _cache_key(ref) not in self._cache}
         if unknown:
-            limiter = trio.CapacityLimiter(AT_ONCE)
+            limiter = trio.CapacityLimiter(CONCURRENCY)
             with trio.move_on_after(LOOK_S):
                 async with open_tasks() as nursery:
                     for ref in unknown.values():
-                        nursery.start_soon(self._look, ref, limiter)
-        true = [ref for ref in refs if _row(ref) in self._known.get(_form(ref), ())]
-        while len(self._known) > KNOWN_MAX:
-            self._known.popitem(last=False)
-        return true
+                        nursery.start_soon(self._load, ref, limiter)
+        valid = [ref for ref in refs if _row(ref) in self._cache.get(_cache_key(ref), ())]
+        while len(self._cache) > CACHED_MAX:
+            self._cache.popitem(last=False)
+        return valid
 
-    async def _look(self, ref: ChunkRef, limiter: trio.CapacityLimiter) -> None:
+    async def _load(self, ref: ChunkRef, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
             for node in self._nodes.places(ref.segment):
                 try:
                     head = await self._head(node, ref)
                     rows = container.parse_table(memoryview(head))
                 except NotFound:
-                    continue  # it holds another fragment, or none
+                    continue  # this node holds another fragment, or none
                 except CfsError:
                     return
-                self._known[_form(ref)] = frozenset(
+                self._cache[_cache_key(ref)] = frozenset(
                     hash((r.chunk_id, r.at, r.stored, r.raw, r.key_version)) for r in rows
                 )
                 return
@@ -76,7 +76,7 @@ class Tables:
             or ref.parity < 0
             or not 0 < ref.segment_length <= container.SEGMENT_BYTES_MAX
         ):
-            raise Corrupt("a reference to an impossible segment")
+            raise Corrupt("the chunk reference has an invalid segment profile or length")
         longest = erasure.fragment_length(ref.segment_length, Profile(ref.data, ref.parity))
         index = 0 if ref.data > 1 else -1
         length = min(HEAD_BYTES, longest)
@@ -85,16 +85,16 @@ class Tables:
             if (info.data, info.parity, info.segment_length) != (
                 ref.data, ref.parity, ref.segment_length,
             ):  # fmt: skip
-                raise Corrupt("the segment has another form than the reference says")
+                raise Corrupt("the segment's profile or length does not match the chunk reference")
             needed = container.table_length(memoryview(head))
             if needed <= length:
                 return head
             if needed > longest:
-                raise Corrupt("the table is longer than the first fragment")
+                raise Corrupt("the segment's chunk table is longer than its first fragment")
             length = needed
 
 
-def _form(ref: ChunkRef) -> tuple[bytes, int, int, int]:
+def _cache_key(ref: ChunkRef) -> tuple[bytes, int, int, int]:
     return ref.segment, ref.data, ref.parity, ref.segment_length
 
 

@@ -1,8 +1,8 @@
-"""Uploader: runs of bytes become durable extents; sealed chunks become durable references.
+"""Uploads file data as durable extents, and encrypted chunks as durable references.
 
-How a write flows is in `flow`, how a segment becomes durable in `sender`. Extents are given only
-when everything they refer to is durable. Publishing to the dedupe index happens after that: in the
-nursery given to the constructor, or else before `write` returns.
+`flow` has the write pipeline, and `sender` stores segments. Extents are returned only when all data
+they refer to is durable. Chunks are published to the dedupe index afterwards: in the nursery passed
+to the constructor, or else before `write` returns.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from cfs.net.ports import Calls, Threads
 __all__ = ["Limits", "Run", "Uploader", "extent_of"]
 
 _STREAM_BYTES = 4 << 20
-"""A write this long is part of a stream: it is compressed the fast way."""
+"""Writes of at least this size are treated as streams and use fast compression."""
 _PUBLISHING_MAX = 64
-"""Publications under way; more are dropped: a miss costs space."""
+"""Maximum concurrent dedupe index updates; more are dropped, which only costs space."""
 
 
 class Uploader:
@@ -51,13 +51,11 @@ class Uploader:
         nursery: trio.Nursery | None = None,
         keep: Callable[[bytes, bytes], None] = lambda _chunk_id, _plain: None,
     ) -> None:
-        """Wire it. Without `sealer` it can only `pack`.
+        """Create an uploader; without the keys in `sealer` it can only `pack`.
 
-        `keep` is given the plain chunks of small writes: what was just written is often read next.
-
-        `session` gives a session id that nobody else, no other Uploader either, has ever written
-        segments under; it may change to another such id. `sealer` may be replaced when the volume
-        key changes.
+        `keep` receives the plaintext chunks of small writes, because fresh data is often read next.
+        `session` returns a session id under which no other writer has ever stored segments; it may
+        change to another such id. `sealer` may be replaced when the volume key changes.
         """
         self.sealer = sealer
         client = FragmentClient(pool)
@@ -78,7 +76,7 @@ class Uploader:
             limits=limits or Limits(),
             published=self._published,
         )
-        self._gathering = Gathering(self._write)
+        self._batcher = Gathering(self._write)
         self._nursery = nursery
         self._keep = keep
         self._publishing = 0
@@ -86,15 +84,15 @@ class Uploader:
     async def write(
         self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
     ) -> list[list[Extent]]:
-        """Store the runs; give each run's extents, in order, once they are durable.
+        """Store the runs durably and return each run's extents, in order.
 
-        Dedupe hits in the segments `avoid` are not used. Waits while fewer than `m + 1` domains are
-        alive. Raises NoSpace. Cancelled or failed, it has written nothing that anybody refers to.
+        Dedupe hits in the segments `avoid` are ignored. Waits while fewer than `m + 1` failure
+        domains are live. Raises NoSpace. A cancelled or failed write leaves only unreferenced data.
         """
         size = sum(len(run.data) for run in runs)
         if avoid or size > SMALL_BYTES_MAX:
             return await self._write(runs, avoid)
-        return await self._gathering.write(runs, size)
+        return await self._batcher.write(runs, size)
 
     async def _write(
         self, runs: Sequence[Run], avoid: Collection[bytes] = ()
@@ -112,67 +110,67 @@ class Uploader:
         return extents
 
     async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
-        """Store what `feed` gives until it gives no more; it is told what has landed on the way.
+        """Store all data from `feed`, reporting extents as they become durable.
 
         Otherwise as `write`.
         """
         assert self.sealer is not None
         cuts: deque[Cut] = deque()
 
-        def tell() -> None:
-            landed = []
+        def report_durable() -> None:
+            durable = []
             while cuts and (ref := flow.refs.get(cuts[0].chunk_id)) is not None:
-                landed.append(extent_of(cuts.popleft().offset, ref))
-            if landed:
-                feed.landed(landed)
+                durable.append(extent_of(cuts.popleft().offset, ref))
+            if durable:
+                feed.landed(durable)
 
-        flow = Flow(self._engine, avoid, fast=True, settled=tell)
+        flow = Flow(self._engine, avoid, fast=True, settled=report_durable)
         await flow.write(self.sealer, Stream(feed, self._engine.limits.batch_bytes), cuts)
-        tell()  # the last chunks may all be repeats of some that landed before
+        report_durable()  # the last chunks may all be duplicates of chunks stored earlier
         assert not cuts
 
     async def pack(
         self,
-        sealed: Sequence[Sealed],
+        encrypted: Sequence[Sealed],
         *,
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = lambda _ref: True,
     ) -> list[ChunkRef]:
-        """Store chunks that are sealed already; give their references in order, durable.
+        """Store already encrypted chunks durably and return their references, in order.
 
-        Needs no key. Compaction names the segments it empties in `avoid`; what is there already
-        counts only if `accept` says so. Raises as `write`.
+        Needs no key. Compaction passes the segments that it is emptying in `avoid`. A dedupe hit is
+        used only if `accept` allows it. Raises as `write`.
         """
         flow = Flow(self._engine, avoid, repair=True)
-        await flow.pack(sealed, accept)
-        return [flow.refs[chunk.chunk_id] for chunk in sealed]
+        await flow.pack(encrypted, accept)
+        return [flow.refs[chunk.chunk_id] for chunk in encrypted]
 
     async def find(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
-        """Look chunks up in the dedupe index. A hint, and a miss means nothing."""
+        """Look up chunks in the dedupe index; a miss does not prove that a chunk is absent."""
         return await self.dedupe.find(chunk_ids)
 
     def inline(self, offset: int, data: Buffer) -> Extent:
-        """Seal up to 256 KiB (meant: 16) into an extent that carries its bytes itself."""
+        """Encrypt up to 256 KiB (normally 16 KiB) into an inline extent."""
         assert self.sealer is not None
-        sealed = self.sealer.seal(data)
-        self._keep(sealed.chunk_id, bytes(data))
+        encrypted = self.sealer.seal(data)
+        self._keep(encrypted.chunk_id, bytes(data))
         return Extent(
             offset=offset,
-            length=sealed.raw,
+            length=encrypted.raw,
             kind=ExtentKind.INLINE,
-            chunk_id=sealed.chunk_id,
-            raw=sealed.raw,
-            key_version=sealed.key_version,
-            stored=len(sealed.blob),
-            inline=sealed.blob,
+            chunk_id=encrypted.chunk_id,
+            raw=encrypted.raw,
+            key_version=encrypted.key_version,
+            stored=len(encrypted.blob),
+            inline=encrypted.blob,
         )
 
     def spare(self, nodes: Iterable[int]) -> None:
-        """Write to these nodes, which are filling up, only when it cannot be done without them."""
+        """Avoid writing to these nearly full nodes unless there is no alternative."""
         self.nodes.spare(nodes)
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Take segments out of every later answer: a commit said they are condemned."""
+        """Stop deduplicating against segments that garbage collection has condemned."""
         self.dedupe.forget(segments)
 
     async def _published(self, refs: Sequence[ChunkRef]) -> None:
@@ -191,7 +189,7 @@ class Uploader:
 
 
 def extent_of(offset: int, ref: ChunkRef) -> Extent:
-    """Make the extent of a whole chunk at a file offset."""
+    """Return the extent for a whole chunk at a file offset."""
     return Extent(
         offset=offset,
         length=ref.raw,

@@ -9,14 +9,14 @@ import trio
 
 
 class Waits:
-    """The operations that are under way, oldest first."""
+    """Start times of the operations waiting for storage nodes, oldest first."""
 
     def __init__(self) -> None:
         self._began: dict[object, float] = {}
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Count the time inside as one wait, retries included."""
+        """Measure the enclosed block as one wait, retries included."""
         token = object()
         self._began[token] = trio.current_time()
         try:

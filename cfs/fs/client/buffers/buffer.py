@@ -1,8 +1,8 @@
-"""The bytes that all files together may hold dirty.
+"""The limit on dirty data across all files of a client.
 
-A writer asks before it buffers; above the bound it waits until commits have made room. What is
-held counts from the write until its commit is answered. A part is left to files that hold little:
-somebody who copies something large through the same mount does not make others wait.
+A writer checks the limit before buffering, and above it waits until commits free memory. Data
+counts from the write until its commit is acknowledged. A small reserve is kept for files with
+little dirty data, so that a large copy does not stall other writers on the same mount.
 """
 
 from __future__ import annotations
@@ -12,39 +12,41 @@ import trio
 from cfs.fs.client.buffers.file import File
 
 LITTLE_BYTES = 256 << 10
-SPARE_PART = 16
-"""So small a part of the bound there is beside it, for files that hold little."""
+RESERVE_DIVISOR = 16
+"""The reserve for files with little dirty data is the limit divided by this number."""
 
 
 class Buffer:
-    """One bound for a client."""
+    """Accounts for the memory that one client's dirty data uses."""
 
-    __slots__ = ("_bytes_max", "_room", "used")
+    __slots__ = ("_bytes_max", "_freed", "used")
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._room = trio.Event()
+        self._freed = trio.Event()
         self.used = 0
 
     def admits(self, count: int, file: File) -> bool:
-        """Tell whether `count` more bytes of a file may be buffered now; one write always may."""
+        """Return whether `count` more bytes may be buffered; always true in an empty buffer."""
         used, bytes_max = self.used + count, self._bytes_max
         if used <= bytes_max or self.used == 0:
             return True
-        return used <= bytes_max + bytes_max // SPARE_PART and file.held + count <= LITTLE_BYTES
+        return (
+            used <= bytes_max + bytes_max // RESERVE_DIVISOR and file.held + count <= LITTLE_BYTES
+        )
 
     @property
     def pressed(self) -> bool:
-        """Tell whether more than half is in use."""
+        """Whether more than half of the dirty-data limit is in use."""
         return self.used * 2 > self._bytes_max
 
     def add(self, count: int) -> None:
-        """Count bytes in; negative: out."""
+        """Add `count` bytes to the usage; a negative count frees memory and wakes writers."""
         self.used += count
         if count < 0:
-            self._room.set()
-            self._room = trio.Event()
+            self._freed.set()
+            self._freed = trio.Event()
 
     async def wait(self) -> None:
-        """Return once something was counted out."""
-        await self._room.wait()
+        """Wait until some buffer memory is freed."""
+        await self._freed.wait()

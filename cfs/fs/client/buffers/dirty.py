@@ -1,14 +1,14 @@
-"""The written but not committed bytes of one file: an interval map.
+"""The dirty (written but uncommitted) data of one file, as an interval map.
 
-Runs are disjoint and ordered by offset. A small append to a run grows it in place; what landed
-behind a run in the same slab (`landing`) becomes part of it without a copy; anything else cuts what
-it overlaps and goes between. Runs may touch: they are joined when they are taken.
+A *run* is a contiguous byte range. Runs are disjoint and ordered by offset. A small append grows a
+run in place. Data received directly after a run in the same slab (`receive_buffer`) joins the run
+without a copy. Any other write replaces the ranges that it overlaps. Adjacent runs are merged when
+they are flushed.
 
-A run may be shared with what reads it (an upload), so it is changed in place only while it is dirty
-and not on its way, and only a run that this map made itself ever changes its length.
+An upload may share a run's memory. A run is therefore modified in place only while it is not being
+flushed, and only runs that this map allocated itself ever change their length.
 
-What is to read as zeroes and take no space is a run too: of `_ZEROES`, which is never written to.
-It travels as a hole, not as bytes.
+A hole is a run backed by `_ZEROES`, which is never written to. It is committed as a hole extent.
 """
 
 from __future__ import annotations
@@ -22,38 +22,41 @@ from cfs.core.api.meta import Extent
 from cfs.fs.client.landing import Kept
 
 RUN_BYTES_MAX = 1 << 20
-"""A run that long grows no more: growing a long one copies it again and again. With 16 MiB a
-sequential writer of 1 MiB a call spent 1.2 ms/MiB here, a third of the client's time."""
+"""A dirty run stops growing at this length, because growing it copies it repeatedly.
+
+At 16 MiB, a sequential writer of 1 MiB per call spent 1.2 ms/MiB here, a third of the client's
+time.
+"""
 RUN_COST = 256
-"""Charged for a run beside its bytes."""
+"""Memory overhead in bytes that is accounted for each dirty run."""
 HOLE_BYTES_MAX = 1 << 20
-"""The longest hole kept here; what makes a longer one has the shard do it."""
+"""The longest hole that is buffered; longer holes are sent to the shard directly."""
 _ZEROES = memoryview(bytes(HOLE_BYTES_MAX))
 
 Buffer = bytearray | memoryview
 
 
 class Dirty:
-    """Dirty bytes by offset."""
+    """A file's dirty byte ranges, indexed by offset."""
 
-    __slots__ = ("_kept", "_runs", "_starts", "holes", "size")
+    __slots__ = ("_runs", "_slices", "_starts", "holes", "size")
 
     def __init__(self) -> None:
         self._starts: list[int] = []
         self._runs: list[Buffer] = []
-        self._kept: list[Kept | None] = []
-        """Where a run lies in a slab."""
+        self._slices: list[Kept | None] = []
+        """Each run's position in a receive slab, or None if the run owns its memory."""
         self.size = 0
-        """Bytes held, holes included."""
+        """Total dirty bytes, including holes."""
         self.holes = 0
-        """Bytes of holes."""
+        """Total length of the buffered holes, in bytes."""
 
     def __bool__(self) -> bool:
         return bool(self._starts)
 
     @property
     def cost(self) -> int:
-        """Bytes of memory, about."""
+        """Approximate memory use in bytes."""
         return self.size + RUN_COST * len(self._starts)
 
     @property
@@ -68,15 +71,15 @@ class Dirty:
 
     @property
     def gapless(self) -> bool:
-        """Tell whether the dirty bytes are one range, without holes."""
+        """Whether the dirty data is one contiguous range without holes."""
         return self.size == self.end - self.start and not self.holes
 
     def runs(self) -> Iterator[tuple[int, Buffer]]:
-        """Yield (offset, bytes) in order."""
+        """Yield (offset, data) for each dirty run in offset order."""
         yield from zip(self._starts, self._runs, strict=True)
 
     def write(self, offset: int, data: Any) -> None:
-        """Lay a copy of `data` over what is there."""
+        """Store a copy of `data` at `offset`, replacing overlapped dirty data."""
         length = len(data)
         if not length:
             return
@@ -86,7 +89,7 @@ class Dirty:
         if index >= 0:
             run = self._runs[index]
             inner = offset - starts[index]
-            if inner + length <= len(run) and not _is_hole(self._kept[index]):
+            if inner + length <= len(run) and not _is_hole(self._slices[index]):
                 run[inner : inner + length] = data
                 return
             following = starts[index + 1] if index + 1 < len(starts) else None
@@ -100,78 +103,78 @@ class Dirty:
                 return
         self._insert(offset, bytearray(data), None)
 
-    def keep(self, offset: int, kept: Kept) -> None:
-        """Lay bytes that landed in a slab over what is there; they are this map's from now on."""
+    def keep(self, offset: int, slab_slice: Kept) -> None:
+        """Store a slab slice at `offset` without copying, and take ownership of it."""
         index = bisect_right(self._starts, offset) - 1
         if index == len(self._starts) - 1 and index >= 0:
-            before = self._kept[index]
+            before = self._slices[index]
             if (
                 before is not None
-                and before.slab is kept.slab is not _ZEROES
-                and before.stop == kept.start
+                and before.slab is slab_slice.slab is not _ZEROES
+                and before.stop == slab_slice.start
                 and self.end == offset
             ):
-                joined = Kept(kept.slab, before.start, kept.stop)
-                self._kept[index] = joined
+                joined = Kept(slab_slice.slab, before.start, slab_slice.stop)
+                self._slices[index] = joined
                 self._runs[index] = joined.view
-                self.size += len(kept)
+                self.size += len(slab_slice)
                 return
-        self._insert(offset, kept.view, kept)
+        self._insert(offset, slab_slice.view, slab_slice)
 
     def punch(self, offset: int, length: int) -> None:
-        """Lay a hole of up to `HOLE_BYTES_MAX` over what is there."""
-        kept = Kept(_ZEROES, 0, length)
-        self._insert(offset, kept.view, kept)
+        """Store a hole of up to `HOLE_BYTES_MAX`, replacing overlapped dirty data."""
+        slab_slice = Kept(_ZEROES, 0, length)
+        self._insert(offset, slab_slice.view, slab_slice)
 
-    def _insert(self, offset: int, run: Buffer, kept: Kept | None) -> None:
+    def _insert(self, offset: int, run: Buffer, slab_slice: Kept | None) -> None:
         self.cut(offset, offset + len(run))
         index = bisect_right(self._starts, offset)
         self._starts.insert(index, offset)
         self._runs.insert(index, run)
-        self._kept.insert(index, kept)
-        self._count(run, kept, 1)
+        self._slices.insert(index, slab_slice)
+        self._count(run, slab_slice, 1)
 
-    def _count(self, run: Buffer, kept: Kept | None, sign: int) -> None:
+    def _count(self, run: Buffer, slab_slice: Kept | None, sign: int) -> None:
         self.size += sign * len(run)
-        if _is_hole(kept):
+        if _is_hole(slab_slice):
             self.holes += sign * len(run)
 
     def cut(self, start: int, stop: int) -> None:
-        """Forget `[start, stop)`."""
+        """Discard the dirty data in `[start, stop)`."""
         first = bisect_right(self._starts, start) - 1
         if first < 0 or self._starts[first] + len(self._runs[first]) <= start:
             first += 1
         last = first
-        left: list[tuple[int, Buffer, Kept | None]] = []
+        remnants: list[tuple[int, Buffer, Kept | None]] = []
         while last < len(self._starts) and self._starts[last] < stop:
             offset, run = self._starts[last], self._runs[last]
-            self._count(run, self._kept[last], -1)
+            self._count(run, self._slices[last], -1)
             if offset < start:
-                left.append(self._part(last, 0, start - offset))
+                remnants.append(self._part(last, 0, start - offset))
             if offset + len(run) > stop:
-                left.append(self._part(last, stop - offset, len(run)))
+                remnants.append(self._part(last, stop - offset, len(run)))
             last += 1
-        for _, run, kept in left:
-            self._count(run, kept, 1)
-        self._starts[first:last] = [offset for offset, _, _ in left]
-        self._runs[first:last] = [run for _, run, _ in left]
-        self._kept[first:last] = [kept for _, _, kept in left]
+        for _, run, slab_slice in remnants:
+            self._count(run, slab_slice, 1)
+        self._starts[first:last] = [offset for offset, _, _ in remnants]
+        self._runs[first:last] = [run for _, run, _ in remnants]
+        self._slices[first:last] = [slab_slice for _, _, slab_slice in remnants]
 
     def _part(self, index: int, low: int, high: int) -> tuple[int, Buffer, Kept | None]:
-        kept = self._kept[index]
-        if kept is not None:
-            kept = Kept(kept.slab, kept.start + low, kept.start + high)
-        return self._starts[index] + low, self._runs[index][low:high], kept
+        slab_slice = self._slices[index]
+        if slab_slice is not None:
+            slab_slice = Kept(slab_slice.slab, slab_slice.start + low, slab_slice.start + high)
+        return self._starts[index] + low, self._runs[index][low:high], slab_slice
 
     def take_first(self) -> tuple[int, Kept]:
-        """Take the first run out: its offset, and where its bytes lie. It never grows again."""
-        kept = self._kept.pop(0)
+        """Remove the first run and return its offset and memory. The run no longer grows."""
+        slab_slice = self._slices.pop(0)
         run = self._runs.pop(0)
-        self._count(run, kept, -1)
-        return self._starts.pop(0), kept or Kept(memoryview(run), 0, len(run))
+        self._count(run, slab_slice, -1)
+        return self._starts.pop(0), slab_slice or Kept(memoryview(run), 0, len(run))
 
     def overlaps(self, offset: int, length: int) -> bool:
-        """Tell whether any byte of the range is dirty."""
+        """Return whether any byte of the range is dirty."""
         index = bisect_right(self._starts, offset) - 1
         if index >= 0 and self._starts[index] + len(self._runs[index]) > offset:
             return True
@@ -179,11 +182,11 @@ class Dirty:
         return index < len(self._starts) and self._starts[index] < offset + length
 
     def joined(self) -> list[tuple[int, bytes | Buffer]]:
-        """Give the runs with those that touch made one, in one copy; no holes."""
+        """Return the dirty runs without holes, merging adjacent runs with a single copy."""
         groups: list[tuple[int, list[Buffer]]] = []
         end = -1
-        for start, run, kept in zip(self._starts, self._runs, self._kept, strict=True):
-            if _is_hole(kept):
+        for start, run, slab_slice in zip(self._starts, self._runs, self._slices, strict=True):
+            if _is_hole(slab_slice):
                 continue
             if start == end:
                 groups[-1][1].append(run)
@@ -193,40 +196,40 @@ class Dirty:
         return [(start, runs[0] if len(runs) == 1 else b"".join(runs)) for start, runs in groups]
 
     def spans(self) -> list[tuple[int, int, bool]]:
-        """List (offset, length, whether it is a hole) of every run, in order."""
+        """Return (offset, length, is_hole) for each dirty run in offset order."""
         return [
-            (start, len(run), _is_hole(kept))
-            for start, run, kept in zip(self._starts, self._runs, self._kept, strict=True)
+            (start, len(run), _is_hole(slab_slice))
+            for start, run, slab_slice in zip(self._starts, self._runs, self._slices, strict=True)
         ]
 
     def with_holes(self, extents: list[Extent]) -> list[Extent]:
-        """Give the extents that the bytes here became with the holes among them, in order."""
+        """Return the uploaded `extents` merged with this map's holes, in offset order."""
         if not self.holes:
             return extents
         holes = [Extent(offset=at, length=length) for at, length, hole in self.spans() if hole]
         return sorted([*extents, *holes], key=attrgetter("offset"))
 
     def split(self, start: int) -> Dirty:
-        """Take everything from `start` on out; nothing is copied."""
+        """Remove and return the dirty data from `start` onward, without copying."""
         tail = Dirty()
         for index, run in enumerate(self._runs):
             low = max(0, start - self._starts[index])
             if low < len(run):
-                kept = self._kept[index] or Kept(memoryview(run), 0, len(run))
-                kept = Kept(kept.slab, kept.start + low, kept.stop)
-                tail.keep(self._starts[index] + low, kept)
+                slab_slice = self._slices[index] or Kept(memoryview(run), 0, len(run))
+                slab_slice = Kept(slab_slice.slab, slab_slice.start + low, slab_slice.stop)
+                tail.keep(self._starts[index] + low, slab_slice)
         self.cut(start, max(start, self.end))
         return tail
 
     def take_over(self, newer: Dirty) -> None:
-        """Take everything of `newer`, which is used no more, over what is here; nothing is copied.
+        """Overlay the runs of `newer` without copying; `newer` must not be used afterwards.
 
-        What is here may be read by others, so nothing of it grows again.
+        An upload may be reading the existing runs, so they no longer grow.
         """
         self._runs = [run if type(run) is memoryview else memoryview(run) for run in self._runs]
-        for offset, run, kept in zip(newer._starts, newer._runs, newer._kept, strict=True):
-            self._insert(offset, run, kept)
+        for offset, run, slab_slice in zip(newer._starts, newer._runs, newer._slices, strict=True):
+            self._insert(offset, run, slab_slice)
 
 
-def _is_hole(kept: Kept | None) -> bool:
-    return kept is not None and kept.slab is _ZEROES
+def _is_hole(slab_slice: Kept | None) -> bool:
+    return slab_slice is not None and slab_slice.slab is _ZEROES

@@ -1,16 +1,16 @@
-"""One inode's content as this client sees it: committed extents under dirty bytes.
+"""A file's content as this client sees it: dirty data on top of committed extents.
 
-    dirty      written here, not on its way
-    flushing   on its way: uploaded, in a journal, or being committed
-    tiles      the committed extents that are known, of `[tiles_start, tiles_end)`
+    dirty      written locally, not yet being flushed
+    flushing   in flight: being uploaded, in a journal, or being committed
+    tiles      the cached committed extents, which tile `[tiles_start, tiles_end)`
 
-A byte is looked for in that order. `tiles` count under the lease they were learnt under (the
-inode's epoch) and are updated by the file's own commits. With the WRITE lease, `size` and
-`mtime_ns` here are the truth and the shard's attributes follow; without it there are no dirty
-bytes, except after the lease was lost: then the file is *suspect*, and its bytes are committed
-only if the shard's data is still of version `base_version`.
+A read searches these layers in that order. `tiles` is valid under the lease it was fetched under
+(the inode's epoch) and is updated by this client's commits. With the WRITE lease, the local `size`
+and `mtime_ns` are authoritative and the shard's attributes lag. Without that lease there is no
+dirty data, unless the lease was lost. The file is then *suspect*, and its dirty data is committed
+only if the shard's data version is still `base_version`.
 
-Invariant: `flushing` is only changed while `flush_lock` is held.
+Invariant: `flushing` changes only while `flush_lock` is held.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.landing import Kept
 
 TILES_MAX = 16_384
-"""Extents kept of one file (about 1 GiB of chunks, 8 MiB of memory)."""
+"""Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
 GAP_TILES_MAX = 5_000
-"""Extents that one layout reply holds for sure."""
-SHORT = 16
-"""A random read of a file with too many extents to keep asks for so much less."""
+"""Number of extents that are guaranteed to fit into one layout reply."""
+RANDOM_READ_DIVISOR = 16
+"""Divides the layout prefetch for random reads of files with too many extents to cache."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
 
 
 class Streaming(Protocol):
-    """A flush that goes on with what is written meanwhile: see `stream`."""
+    """A flush that also picks up data written while it runs; see `stream`."""
 
     def wrote(self) -> None:
-        """Hear that more of the file is dirty."""
+        """Notify the stream that the file has more dirty data."""
 
 
 class File:
@@ -94,40 +94,47 @@ class File:
         self.inode = inode
         self.opens = 0
         self.alone_epoch = -1
-        """The inode's epoch under which nobody else has locked the file: see `lock_table`."""
+        """The lease epoch in which no other client has locks on the file; see `lock_table`."""
         self.pinned = False
-        """An open file is pinned, or its READ or WRITE lease keeps it: who unlinks recalls that."""
+        """Whether the client holds the OPEN pin that keeps an unlinked file alive.
+
+        Without the pin, a READ or WRITE lease protects an open file, because an unlink recalls the
+        lease.
+        """
         self.dirty = Dirty()
         self.flushing: Dirty | None = None
         self.size = 0
         self.mtime_ns = 0
         self.written_ns = 0
-        """When it was last written here; `mtime_ns` may have been set since."""
+        """Time of the last local write; `mtime_ns` may have been set explicitly since."""
         self.base_version = 0
         self.base_size = 0
-        """Of what is committed, known under the WRITE lease; set wherever `base_version` is."""
+        """The committed file size, valid under the WRITE lease; set with `base_version`."""
         self.charged = 0
-        """The size up to which the shard has promised room under the WRITE lease: see `quotas`."""
+        """The file size up to which quota is reserved under the WRITE lease; see `quotas`."""
         self.protection: Protection | None = None
-        """As granted with the WRITE lease; it cannot change while that lease is held."""
+        """The file's retention and flags; they cannot change while the WRITE lease is held."""
         self.version = 0
-        """Of the newest attributes that an own commit or size change was answered with."""
+        """The newest attribute version returned for a commit or resize by this client."""
         self.changes = 0
-        """Own commits and size changes so far: a reply that crossed one may be of before it."""
+        """Counts local commits and resizes, to detect replies that raced with one."""
         self.cut_to: int | None = None
-        """A size that is being set: what is committed beyond it is not in the file any more."""
+        """Target size of a truncate in progress; committed data beyond it must not be read."""
         self.dirty_since = 0.0
         self.flush_after = 0.0
         self.flush_lock = Turn()
         self.in_line = False
-        """The commit of `flushing` is in the lane: what is put there now comes after it."""
+        """Whether the commit of `flushing` is queued, so that new operations follow it."""
         self.stream: Streaming | None = None
-        """What takes dirty bytes up as they come, while it does."""
+        """The streaming flush in progress, if any."""
         self.journal: Journal | None = None
         self.synced_epoch = -1
-        """The inode's epoch under which an `fsync` committed, if no commit has failed since."""
+        """The lease epoch of the last successful `fsync`; -1 after a failed commit."""
         self.unanswered_times: tuple[int | None, int | None] | None = None
-        """Mtime and ctime of a journal's only record, which may have made the next version."""
+        """The mtime and ctime of a journal's only record, if it was not acknowledged.
+
+        The leader may have replayed that record, which would explain the next data version.
+        """
         self.acquiring = Turn()
         self.error: CfsError | None = None
         self.error_count = 0
@@ -143,44 +150,45 @@ class File:
 
     @property
     def unclean(self) -> bool:
-        """Tell whether there are bytes that are not committed."""
+        """Whether the file has uncommitted data."""
         return bool(self.dirty) or self.flushing is not None
 
     @property
     def held(self) -> int:
-        """Count the bytes that are not committed."""
+        """The number of uncommitted bytes."""
         return self.dirty.size + (0 if self.flushing is None else self.flushing.size)
 
     @property
     def suspect(self) -> bool:
-        """Tell whether bytes are not committed and no lease says that nobody else wrote since.
+        """Whether the file has uncommitted data but has lost its WRITE lease.
 
-        Whether they are still the file's is known when the WRITE lease is taken again.
+        Another client may have written since. Acquiring the lease again decides whether the data is
+        still valid.
         """
         return self.unclean and not self.inode.modes & Lease.WRITE
 
     @property
     def foreseen(self) -> bool:
-        """Tell whether `view` stays true when what is not committed is.
+        """Whether the attributes from `view` will still be correct after the next commit.
 
-        What is allocated is not foreseen where bytes are written over others.
+        The allocated size cannot be predicted when data is overwritten.
         """
         once = self.flushing is None or not self.dirty
         return not self.unclean or (once and not self.base_size and not self.suspect)
 
     @property
     def idle(self) -> bool:
-        """Tell whether nothing needs this state but the lease."""
+        """Whether the file is closed and has no uncommitted data."""
         return not self.opens and not self.unclean
 
     def begin(self, attr: Attr) -> None:
-        """Begin with a file made here, under the WRITE lease that came with it."""
+        """Initialize the state of a newly created file, which comes with a WRITE lease."""
         self.take_write(attr)
         self.learn_tiles([], 0, 0)
         self.alone_epoch = self.inode.epoch
 
     def take_write(self, attr: Attr) -> bool:
-        """Begin to write under a WRITE lease just granted; False: suspect bytes were lost."""
+        """Adopt a newly granted WRITE lease; return False if older dirty data is now lost."""
         times, self.unanswered_times = self.unanswered_times, None
         replayed = times == (attr.mtime_ns, attr.ctime_ns)
         own = self.base_version <= attr.data_version <= self.base_version + replayed
@@ -201,19 +209,19 @@ class File:
         protection.check_write(self.ino, self.protection, appends=appends)
 
     def fail(self, error: CfsError) -> None:
-        """Remember an error that lost bytes; every open file reports it once."""
+        """Record an error that lost data; each open handle reports it once."""
         self.error = error
         self.error_count += 1
 
     def changed(self, attr: Attr) -> None:
-        """Note the answer to an own commit or change of attributes."""
+        """Record the reply to a commit or attribute change by this client."""
         self.changes += 1
         self.version = max(self.version, attr.version)
 
     # --- attributes
 
     def view(self, attr: Attr) -> Attr:
-        """Give `attr` with what only this client knows yet."""
+        """Return `attr` updated with uncommitted local changes."""
         if self.unclean or (self.inode.modes & Lease.WRITE and attr.size != self.size):
             return msgspec.structs.replace(
                 attr,
@@ -221,14 +229,14 @@ class File:
                 mtime_ns=self.mtime_ns,
                 ctime_ns=max(attr.ctime_ns, self.written_ns),
                 atime_ns=max(attr.atime_ns, self.inode.atime_ns),
-                allocated=min(self.size, max(0, attr.allocated + self._gained())),
+                allocated=min(self.size, max(0, attr.allocated + self._allocation_delta())),
             )
         if self.inode.atime_ns > attr.atime_ns:
             return msgspec.structs.replace(attr, atime_ns=self.inode.atime_ns)
         return attr
 
-    def _gained(self) -> int:
-        """Give by how much what is not committed changes the bytes that are allocated."""
+    def _allocation_delta(self) -> int:
+        """Return the change in allocated bytes that the uncommitted data will cause."""
         gained = 0
         for layer in (self.flushing, self.dirty):
             if layer is None:
@@ -240,7 +248,7 @@ class File:
         return gained
 
     def _allocated(self, start: int, stop: int) -> int:
-        """Count the committed bytes of a range that are no hole; none where that is not known."""
+        """Return the committed non-hole bytes in a range; 0 if its extents are not cached."""
         tiles = self.known_tiles(start, min(stop, self.tiles_end)) or []
         return sum(
             min(stop, t.offset + t.length) - max(start, t.offset)
@@ -251,7 +259,7 @@ class File:
     # --- dirty bytes
 
     def write(self, offset: int, data: bytes | Kept, now_ns: int) -> int:
-        """Buffer bytes: a copy, or those that landed in a slab; give the change of memory held."""
+        """Buffer a write, copying all but slab slices; return the change in memory use."""
         before = self.dirty.cost
         if isinstance(data, Kept):
             self.dirty.keep(offset, data)
@@ -262,7 +270,7 @@ class File:
         return self.dirty.cost - before
 
     def punch(self, offset: int, length: int, now_ns: int) -> int:
-        """Make a range read as zeroes, as `write` does; give the change of memory held."""
+        """Buffer a hole; return the change in memory use."""
         before = self.dirty.cost
         self.dirty.punch(offset, length)
         self.size = max(self.size, offset + length)
@@ -270,7 +278,7 @@ class File:
         return self.dirty.cost - before
 
     def truncate(self, size: int) -> int:
-        """Forget bytes from `size` on; give the change of memory held."""
+        """Discard dirty data from `size` onward; return the change in memory use."""
         before = self.dirty.cost
         if self.dirty.end > size:
             self.dirty.cut(size, self.dirty.end)
@@ -279,9 +287,10 @@ class File:
         return self.dirty.cost - before
 
     def resize(self, size: int) -> int:
-        """Be cut or extended to `size`, nothing below it being dirty; as `truncate`.
+        """Apply a queued size change; return the change in memory use.
 
-        What is committed is what this makes of it, as soon as the operation in line is answered.
+        No data below `size` may be dirty. The cached extents are set to the state that the shard
+        will have after the queued operation.
         """
         tiles = self.whole(size)
         change = self.truncate(size)
@@ -292,7 +301,7 @@ class File:
         return change
 
     def flush_more(self) -> int:
-        """Lay the dirty bytes over those being flushed; give the change of memory held."""
+        """Move the dirty data into `flushing`; return the change in memory use."""
         assert self.flushing is not None
         before = self.flushing.cost + self.dirty.cost
         self.flushing.take_over(self.dirty)
@@ -300,14 +309,14 @@ class File:
         return self.flushing.cost - before
 
     def put_back(self) -> int:
-        """Make what was being flushed dirty again; give the change of memory held."""
+        """Mark the data in `flushing` dirty again; return the change in memory use."""
         change = self.flush_more()
         assert self.flushing is not None
         self.dirty, self.flushing = self.flushing, None
         return change
 
     def discard(self) -> int:
-        """Forget all dirty bytes: the file is as committed; give the change of memory held."""
+        """Discard all dirty data; return the change in memory use."""
         before = self.dirty.cost
         self.dirty = Dirty()
         self.size = self.base_size
@@ -328,7 +337,7 @@ class File:
     # --- committed extents
 
     def known_tiles(self, offset: int, stop: int) -> list[Extent] | None:
-        """Give the extents over `[offset, stop)` if they are known under the present lease."""
+        """Return the extents covering `[offset, stop)` if cached under the current lease."""
         if (
             self.tiles_epoch != self.inode.epoch
             or offset < self.tiles_start
@@ -338,7 +347,7 @@ class File:
         return clip(self.tiles, offset, stop)
 
     def whole(self, size: int) -> list[Extent] | None:
-        """Give all committed extents as they are when the file is made `size` long, if known."""
+        """Return all committed extents as after a resize to `size`, or None if not cached."""
         if not size:
             return []
         if self.tiles_epoch != self.inode.epoch or self.tiles_start:
@@ -349,33 +358,37 @@ class File:
         return None if _lacks_bytes(tiles) else tiles
 
     def missing_range(self, offset: int, stop: int, ahead: int) -> tuple[int, int]:
-        """Give `(offset, length)` to ask for so that `[offset, stop)` becomes known.
+        """Return the `(offset, length)` of the layout request for reading `[offset, stop)`.
 
-        What is asked for touches what is known, so that random reads come to know a whole file
-        in a few questions; where that would be too much at once, it is only what is read next.
+        The request adjoins the cached range, so random reads cache a whole file's layout in a few
+        requests. If the gap is too large, the request covers only the area about to be read.
         """
-        plain = offset, max(stop - offset, ahead)
+        default = offset, max(stop - offset, ahead)
         if self.tiles_epoch != self.inode.epoch or not self.tiles:
-            return plain
-        bytes_a_tile = max(1, (self.tiles_end - self.tiles_start) // len(self.tiles))
-        room = min(TILES_MAX - len(self.tiles), GAP_TILES_MAX) * bytes_a_tile
+            return default
+        bytes_per_tile = max(1, (self.tiles_end - self.tiles_start) // len(self.tiles))
+        reach_max = min(TILES_MAX - len(self.tiles), GAP_TILES_MAX) * bytes_per_tile
         if offset >= self.tiles_end:
             reach = max(stop, offset + ahead) - self.tiles_end
-            return (self.tiles_end, reach) if reach <= room else (offset, ahead // SHORT)
+            return (
+                (self.tiles_end, reach)
+                if reach <= reach_max
+                else (offset, ahead // RANDOM_READ_DIVISOR)
+            )
         begin = max(0, min(offset, self.tiles_start - ahead))
         reach = self.tiles_start - begin
         if stop <= self.tiles_start:
-            return (begin, reach) if reach <= room else (offset, ahead // SHORT)
-        return plain
+            return (begin, reach) if reach <= reach_max else (offset, ahead // RANDOM_READ_DIVISOR)
+        return default
 
     def learn_tiles(self, tiles: list[Extent], start: int, end: int) -> None:
-        """Keep extents, joined with those known when they touch."""
-        known = self.tiles_epoch == self.inode.epoch and self.tiles
+        """Cache extents, extending the cached range if they adjoin it, else replacing it."""
+        cached = self.tiles_epoch == self.inode.epoch and self.tiles
         fits = len(self.tiles) + len(tiles) <= TILES_MAX
-        if known and fits and start == self.tiles_end:
+        if cached and fits and start == self.tiles_end:
             self.tiles = [*self.tiles, *tiles]
             self.tiles_end = end
-        elif known and fits and end == self.tiles_start:
+        elif cached and fits and end == self.tiles_start:
             self.tiles = [*tiles, *self.tiles]
             self.tiles_start = start
         else:
@@ -385,9 +398,9 @@ class File:
         self.tiles_epoch = self.inode.epoch
 
     def take_tiles(self, tiles: list[Extent], start: int, end: int, attr: Attr) -> None:
-        """Keep extents a shard told, unless a commit or a size of our own overtook the reply."""
-        resting = self.journal is not None and self.journal.closing is None
-        if not resting and (self.flushing is not None or self.flush_lock.taken):
+        """Cache extents from a layout reply, unless it raced with a local commit or resize."""
+        journal_open = self.journal is not None and self.journal.closing is None
+        if not journal_open and (self.flushing is not None or self.flush_lock.taken):
             return
         if self.inode.modes & Lease.WRITE and attr.data_version != self.base_version:
             return
@@ -396,32 +409,32 @@ class File:
         self.learn_tiles(tiles, start, end)
 
     def committed(self, new: list[Extent], attr: Attr) -> None:
-        """Lay committed extents over those known."""
+        """Update the cached extents and attributes after a successful commit."""
         if not self.base_size and self.tiles_epoch != self.inode.epoch:
-            self.learn_tiles([], 0, 0)  # it was empty: what is committed now is all there is
-        whole = self.tiles_end >= self.base_size  # else nothing is known of what follows
+            self.learn_tiles([], 0, 0)  # the file was empty, so these are all its extents
+        complete = self.tiles_end >= self.base_size  # otherwise the last extents are not cached
         self.base_version, self.base_size = attr.data_version, attr.size
         self.changed(attr)
-        there = self.inode.attr
-        if there is not None and there.data_version <= attr.data_version:
-            # an operation still in line keeps the rest of the answer out, but not what is read by
+        cached = self.inode.attr
+        if cached is not None and cached.data_version <= attr.data_version:
+            # A queued operation defers the rest of the reply, but reads need these fields now.
             self.inode.attr = msgspec.structs.replace(
-                there,
+                cached,
                 size=attr.size,
                 allocated=attr.allocated,
                 data_version=attr.data_version,
-                ctime_ns=max(there.ctime_ns, attr.ctime_ns),
-                mtime_ns=self.mtime_ns if self.inode.modes & Lease.WRITE else there.mtime_ns,
+                ctime_ns=max(cached.ctime_ns, attr.ctime_ns),
+                mtime_ns=self.mtime_ns if self.inode.modes & Lease.WRITE else cached.mtime_ns,
             )
         if self.tiles_epoch != self.inode.epoch:
             return
         cut = self.tiles_end < extents.end_of(self.tiles)
-        if not whole or self.tiles_start or cut:
+        if not complete or self.tiles_start or cut:
             self.tiles_epoch = -1
             return
         joins = new and self.tiles and new[0].offset == extents.end_of(self.tiles)
         if joins and sum(e.length for e in new) == extents.end_of(new) - new[0].offset:
-            self.tiles.extend(new)  # an append without gaps: nothing is laid over
+            self.tiles.extend(new)  # a contiguous append overlaps nothing
             self.tiles_end = extents.end_of(self.tiles)
             if len(self.tiles) > TILES_MAX or self.tiles_end != attr.size:
                 self.tiles_epoch = -1
@@ -435,12 +448,12 @@ class File:
 
 
 def _lacks_bytes(tiles: list[Extent]) -> bool:
-    """Tell whether a piece of an inline extent lost its bytes: the shard has to be asked."""
+    """Return whether a split inline extent lost its data and must be fetched again."""
     return any(tile.kind is _INLINE and not tile.inline for tile in tiles)
 
 
 def clip(tiles: list[Extent], offset: int, stop: int) -> list[Extent]:
-    """Give the whole tiles that overlap `[offset, stop)`."""
+    """Return the extents that overlap `[offset, stop)`, without trimming them."""
     first = max(0, bisect_right(tiles, offset, key=_OFFSET) - 1)
     last = first
     while last < len(tiles) and tiles[last].offset < stop:

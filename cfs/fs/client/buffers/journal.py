@@ -1,9 +1,10 @@
-"""The journal of a file that is synced again and again: `cfs.fs.meta.journal` has the rules.
+"""Client side of the journal for frequently synced files; see `cfs.fs.meta.journal`.
 
-To the rest of the client it is one long flush. It holds the file's `flush_lock`; each `fsync` moves
-the dirty bytes to `flushing` and sends them, as a record, to the replicas of the shard. It is
-*closed* by one ordinary commit of all that: after `AGE_S_MAX`, when it is full, when a record does
-not become durable, and as soon as anybody wants the lock. `writeback` begins and ends it.
+To the rest of the client a journal is one long flush that holds the file's `flush_lock`. Each
+`fsync` moves the dirty data to `flushing` and sends it as a record to the shard's replicas. One
+ordinary commit of all that data *closes* the journal: after `AGE_S_MAX`, when the journal is full,
+when a record does not become durable, or as soon as another task waits for the lock. `writeback`
+opens and closes journals.
 """
 
 from __future__ import annotations
@@ -22,40 +23,40 @@ from cfs.fs.client.shards.lane import Waiting
 from cfs.fs.client.shards.router import Router
 
 AGE_S_MAX = 0.25
-"""Below `Limits.flush_age_s`: bytes that nobody syncs still leave within a second."""
+"""Journal lifetime; below `Limits.flush_age_s`, so unsynced data is flushed within a second."""
 BYTES_MAX = 512 << 10
-"""Its commit carries them, in one request."""
+"""Maximum data in a journal; the closing commit carries all of it in one request."""
 
 
 class Journal:
-    """Of one file; `commit` puts the bytes of all records in line."""
+    """The fsync journal of one file; `commit` queues the data of all its records."""
 
     def __init__(
         self, name: JournalId, *, at: int, router: Router, commit: Callable[[], Waiting]
     ) -> None:
         self.name = name
         self.turn = Turn()
-        """One record at a time: those who wait share the next one."""
+        """Serializes records; `fsync` calls that wait here share the next record."""
         self.durable_count = 0
         self.whole = True
-        """All that it was given is durable."""
+        """Whether every record added to the journal is durable."""
         self.last: Commit | None = None
         self.closing: Waiting | None = None
-        """Its commit."""
+        """The commit that closes the journal, once it is queued."""
         self.closed = trio.Event()
         self.ended = trio.Event()
-        """The commit is answered, and the file's lock is free."""
+        """Set when the closing commit has completed and the flush lock is released."""
         self._at = at
         self._router = router
         self._group = group_of(shard_of(Ino(name.ino)))
         self._commit = commit
         self._bytes = 0
         self._nodes: Sequence[int] = router.voters(self._group)
-        """The first record goes to all voters, the others to the majority that was quickest."""
+        """Recipients of the next record: at first all voters, then the fastest majority."""
         self._decided = trio.Event()
 
     async def add(self, commit: Commit) -> bool:
-        """Make a commit durable as the next record; False: the journal is closed instead."""
+        """Make a commit durable as the next record, or close the journal and return False."""
         self.last, self.whole = commit, False
         self._bytes += sum(extent.length for extent in commit.extents if extent.inline)
         fits = self._bytes <= BYTES_MAX and len(commit.extents) <= EXTENTS_MAX
@@ -68,7 +69,7 @@ class Journal:
         return self.whole
 
     def close(self) -> Waiting:
-        """Put the commit in line, once; return it."""
+        """Queue the closing commit, unless it is already queued, and return it."""
         if self.closing is None:
             self.closing = self._commit()
             self.closed.set()
@@ -80,35 +81,35 @@ class Journal:
             journal=self.name, number=self.durable_count, at=self._at, commit=commit
         )
         decided = self._decided = trio.Event()
-        kept: dict[int, RecordKept] = {}
-        silent = set(self._nodes)
+        acks: dict[int, RecordKept] = {}
+        outstanding = set(self._nodes)
 
-        def answered(node: int, answer: outcome.Outcome[tuple[RecordKept, object]]) -> None:
+        def on_reply(node: int, reply: outcome.Outcome[tuple[RecordKept, object]]) -> None:
             if decided.is_set():
                 return
-            silent.remove(node)
-            if isinstance(answer, outcome.Value):
-                kept[node] = answer.value[0]
+            outstanding.remove(node)
+            if isinstance(reply, outcome.Value):
+                acks[node] = reply.value[0]
             elif node == self._router.leader(self._group):
-                silent.clear()
-            if nodes := majority(kept):
+                outstanding.clear()
+            if nodes := majority(acks):
                 self._nodes, self.whole = nodes, True
                 self.durable_count += 1
-            if nodes or not silent:
+            if nodes or not outstanding:
                 decided.set()
 
         for node in self._nodes:
-            self._router.start_call(node, "meta.journal", record, partial(answered, node))
-        await decided.wait()  # until the journal's age closes it, at the latest
+            self._router.start_call(node, "meta.journal", record, partial(on_reply, node))
+        await decided.wait()  # at most until `AGE_S_MAX` closes the journal
 
 
-def majority(kept: dict[int, RecordKept]) -> list[int]:
-    """Return a leader and the first voters of its term that make a majority; none: not durable."""
-    for leader, led in kept.items():
-        if leader in led.voters:
-            others = [n for n in kept if n != leader and n in led.voters]
-            others = [n for n in others if kept[n].term == led.term]
-            needed = len(led.voters) // 2
+def majority(acks: dict[int, RecordKept]) -> list[int]:
+    """Return a majority of a leader and voters of its term; empty if there is none yet."""
+    for leader, ack in acks.items():
+        if leader in ack.voters:
+            others = [n for n in acks if n != leader and n in ack.voters]
+            others = [n for n in others if acks[n].term == ack.term]
+            needed = len(ack.voters) // 2
             if len(others) >= needed:
                 return [leader, *others[:needed]]
     return []

@@ -1,8 +1,8 @@
-"""The `File` states of one client, and the WRITE leases under them.
+"""Manages a client's `File` objects and their WRITE leases.
 
-One state an inode, for as long as it is open, dirty, or write-leased; nobody holds on to one across
-a wait without one of these. A WRITE lease is taken before the first byte is buffered, kept after
-the last close, and given back to a recall, or when too many are kept.
+An inode has one `File` for as long as it is open, dirty or write-leased. A task may keep a `File`
+across an await only while one of these holds. The WRITE lease is acquired before the first byte is
+buffered and kept after the last close. It is released on recall, or when the client holds too many.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from cfs.fs.client.shards.session import Session
 _LOG = structlog.get_logger()
 
 TILES_IDLE_MAX = 64
-"""Extents kept of a closed file whose WRITE lease is kept."""
+"""Maximum extents cached for a closed file whose WRITE lease is retained."""
 INLINE_IDLE_MAX = 6 << 10
-"""Sealed bytes kept with a closed file: times `Limits.writable` that is 24 MiB at most."""
+"""Maximum inline bytes cached per closed file; 24 MiB for `Limits.writable` files."""
 RETURN_PAUSE_S = 0.003
 
 
@@ -52,11 +52,11 @@ class Ownership:
     ) -> None:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
-        """Every state there is; those that were settled last come last."""
+        """All `File` objects, ordered by when they last became idle."""
         self.losses: set[int] = set()
-        """Inodes of which something was shown as done and could not be stored."""
+        """Inodes with changes that were acknowledged to the application but not stored."""
         self.unclean: dict[File, None] = {}
-        """Files with bytes that may have to be stored."""
+        """Files that may have uncommitted data."""
         self._leases = leases
         self._session = session
         self._cache = cache
@@ -65,12 +65,12 @@ class Ownership:
         self._limits = limits
         self._settled = 0
         self.begun: Callable[[File], None] = lambda _file: None
-        """Told of every new state."""
+        """Called with each new `File`."""
         self.take_known: Callable[[int, float], Awaitable[bool]]
-        """Takes the lease on what has a known name with those likely to follow; see there."""
+        """Acquires the leases on an inode and its likely successors; see `EntryLeases`."""
 
     def file(self, ino: int) -> File:
-        """Give the state of an inode, making it."""
+        """Return the `File` of an inode, creating it if necessary."""
         inode = self.inodes[ino]
         file = inode.file
         if file is None:
@@ -81,18 +81,18 @@ class Ownership:
         return file
 
     def fail(self, file: File, error: CfsError) -> None:
-        """Tell that bytes are lost: the log, every open file, and whoever unmounts."""
+        """Report data loss in the log, on each open handle, and at unmount."""
         _LOG.error("data_lost", ino=file.ino, error=str(error))
         self.losses.add(file.ino)
         file.fail(error)
 
     def discard(self, file: File) -> None:
-        """Forget the dirty bytes of a file: they are lost."""
+        """Discard a file's dirty data after it has been declared lost."""
         self._buffer.add(file.discard())
         self.unclean.pop(file, None)
 
     def settle(self, file: File) -> None:
-        """Let go of a state that nothing needs; closed write-leased ones are kept up to a bound."""
+        """Drop an idle `File`; write-leased files are retained up to a limit."""
         if not file.idle or file.inode.file is not file:
             return
         if file.inode.modes & Lease.WRITE:
@@ -101,7 +101,7 @@ class Ownership:
             if len(file.tiles) > TILES_IDLE_MAX or inline > INLINE_IDLE_MAX:
                 file.tiles, file.tiles_epoch = [], -1
             self._settled += 1
-            # not at each close: most files may be open, and all are looked through
+            # Not on every close: the scan visits all files, and most may be open.
             if len(self.files) > self._limits.writable <= self._settled * 8:
                 self._settled = 0
                 self._release_oldest()
@@ -115,7 +115,7 @@ class Ownership:
         file.inode.pins -= 1
 
     def _release_oldest(self) -> None:
-        """Give an eighth of the idle WRITE leases back."""
+        """Release the oldest idle WRITE leases, up to an eighth of the limit."""
         idle = (f for f in self.files if f.idle and f.inode.pending is None)
         for file in list(islice(idle, self._limits.writable // 8)):
             self._leases.release(file.ino)
@@ -125,21 +125,21 @@ class Ownership:
     # --- the WRITE lease
 
     async def acquire(self, file: File, deadline: float) -> None:
-        """Return once the WRITE lease is held, at least for this moment. Raises ENOENT."""
-        alone = file.unclean
+        """Acquire the WRITE lease; it may be recalled at the next await. Raises ENOENT."""
+        skip_batch = file.unclean
         inode = file.inode
         while not inode.writable:
             if inode.recall is not None:
                 await inode.recall.wait()
                 continue
             if file.flushing is not None:
-                async with file.flush_lock:  # a commit of before the loss must be answered first
+                async with file.flush_lock:  # wait for a commit sent under the lost lease
                     continue
             async with file.acquiring:
                 if inode.writable or inode.recall is not None:
                     continue
-                if not alone:
-                    alone = True
+                if not skip_batch:
+                    skip_batch = True
                     if await self.take_known(file.ino, deadline):
                         continue
                 await self.taken_back(inode, deadline)
@@ -150,7 +150,7 @@ class Ownership:
                     self.granted(file, result.attrs[0], token)
 
     async def sure(self, file: File, deadline: float) -> None:
-        """Return once dirty bytes are known to be still the file's, or are forgotten."""
+        """Wait until the file's dirty data is covered by a valid lease or is discarded."""
         while file.unclean:
             if not self._session.trusted(file.inode.shard):
                 await self._session.ensure(file.inode.shard, deadline)
@@ -160,10 +160,10 @@ class Ownership:
                 return
 
     async def taken_back(self, inode: Inode, deadline: float) -> None:
-        """Wait until the shard has taken in that a recalled lease came back.
+        """Wait until the shard has processed the return of a recalled WRITE lease.
 
-        It may not have when our answer has left; what it granted until then it would take back
-        unseen. It grants READ again when it has.
+        The shard may process our reply to the recall late, and would then silently revoke a lease
+        granted in between. It grants READ again only after it has processed the reply.
         """
         if not self._leases.is_returned(inode):
             return
@@ -180,14 +180,16 @@ class Ownership:
                     self._leases.taken_in(inode)
                     return
             if trio.current_time() >= deadline:
-                raise DeadlineExceeded(f"inode {inode.ino}: others keep its lease")
+                raise DeadlineExceeded(
+                    f"inode {inode.ino}: timed out waiting for other clients to release its lease"
+                )
             await trio.sleep(RETURN_PAUSE_S)
 
     def granted(self, file: File, attr: meta.Attr, token: int) -> None:
-        """Begin to write under a WRITE lease, unless it was recalled before this answer came."""
+        """Adopt a granted WRITE lease, unless it was recalled before the reply arrived."""
         if self._cache.learn_attr(attr, Lease.WRITE, token) is None:
             return
         if not file.take_write(attr):
-            why = f"inode {file.ino}: its lease was lost while dirty"
-            self.fail(file, FsError(errno.EIO, why))
+            message = f"inode {file.ino}: dirty data was discarded because the WRITE lease was lost"
+            self.fail(file, FsError(errno.EIO, message))
             self.discard(file)

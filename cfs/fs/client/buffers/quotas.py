@@ -1,14 +1,15 @@
-"""What this client may accept under quotas: files grow into room that the shard has charged.
+"""Client-side quota enforcement: a file grows only into space reserved by its shard.
 
-A byte beyond a file's size is accepted only below what is *charged* for the file
-(`cfs.core.api.quota.Charge`), so a quota says EDQUOT to `write`, never to a later `fsync`. A charge
-holds as long as the WRITE lease it was given under. What is not used of it is given back when the
-file has rested, or when another file would be refused. What nothing limits needs no charge. What is
-made where there are limits is made at the shard, which says no at once.
+A write beyond a file's size is accepted only below the file's *charge*, a quota reservation
+(`cfs.core.api.quota.Charge`). EDQUOT is therefore reported by `write`, never by a later `fsync`. A
+charge lasts as long as the WRITE lease it was granted under. Its unused part is released when the
+file goes idle, or when another file would be refused. Files without a quota need no charge. Under a
+quota, new inodes are created synchronously, so the shard can refuse them immediately.
 
-Which domains are limited each shard tells (`GetLimits`), once a version; every answer to a mutation
-carries the version of its moment. A limit comes into force while nobody holds a WRITE lease, and
-leases are given in such answers: so under every lease held the version heard is new enough.
+Each shard reports its limited quota domains (`GetLimits`) once per version, and every mutation
+reply carries the current version. A limit takes effect only while no client holds a WRITE lease,
+and leases are granted in mutation replies. So under any lease the last version seen is recent
+enough.
 """
 
 from __future__ import annotations
@@ -48,91 +49,91 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 WINDOW = 4 << 20
-"""Charged beyond what is written, where there is ample room: a segment."""
+"""Quota reserved beyond the written size when plenty is available: one segment."""
 LOOK_S = 0.3
-RESTED_LOOKS = 2
-"""A clean file that did not grow between so many looks gives back what it does not use."""
-OPEN_LOOKS = 8
-ROOM_S = 1.0
-"""Room that is refused is asked for again for so long: other clients' files come to rest."""
-AGAIN_S = 0.2
+IDLE_POLLS = 2
+"""A clean file releases its unused quota reservation after this many polls without growth."""
+OPEN_IDLE_POLLS = 8
+RETRY_FOR_S = 1.0
+"""How long a refused reservation is retried, so that other clients can release theirs."""
+RETRY_PAUSE_S = 0.2
 FULL_S = 6.0
-"""Who was refused for `ROOM_S` is refused at once from then on, until this after the first time."""
+"""Once retries are exhausted, reservations fail fast until this long after the first refusal."""
 
 
-class _Resting:
-    """A file with a charge, as it was at the last look."""
+class _Reservation:
+    """A file with a quota reservation, as of the last poll."""
 
     __slots__ = ("file", "looks", "size", "wanted")
 
     def __init__(self, file: File, wanted: int = 0) -> None:
         self.file = file
         self.wanted = wanted
-        """Up to where a write asked, which may be about to begin: others do not get that."""
+        """End offset of a write that may be about to start; quota up to it stays reserved."""
         self.size = file.size
         self.looks = 0
 
 
 class Quotas:
-    """The limits this client knows, and the charges of its files."""
+    """This client's cache of quota limits, and the reservations of its files."""
 
     def __init__(self, session: Session, router: Router, fences: Fences, cache: Cache) -> None:
         self._session = session
         self._router = router
         self._fences = fences
         self._cache = cache
-        self._known: dict[int, tuple[int, frozenset[Domain]]] = {}
-        self._charged: dict[File, _Resting] = {}
+        self._cached_limits: dict[int, tuple[int, frozenset[Domain]]] = {}
+        self._charged: dict[File, _Reservation] = {}
         self._refused: dict[tuple[Domain, ...], float] = {}
-        """Since when these have had no room."""
-        self._patience_s = 60.0
+        """Time of the first refused reservation, by set of quota domains."""
+        self._timeout_s = 60.0
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Begin to give back what is not used."""
+        """Start the task that releases unused reservations."""
         nursery.start_soon(self._run)
 
-    # --- what is limited
+    # --- limits
 
     def limited(self, shard: int, *domains: Domain) -> bool | None:
-        """Tell whether any of these is limited in a shard; None: that is not known (`learn`)."""
+        """Return whether any of the domains has a quota in a shard; None if not cached."""
         version = self._version(shard)
         if not version:
             return False
-        known = self._known.get(shard)
-        if known is None or known[0] < version or version < 0:
+        cached = self._cached_limits.get(shard)
+        if cached is None or cached[0] < version or version < 0:
             return None
-        return not known[1].isdisjoint(domains)
+        return not cached[1].isdisjoint(domains)
 
     async def learn(self, shard: int, deadline: float) -> None:
-        """Ask a shard what is limited there, if that is not known."""
+        """Fetch a shard's limited quota domains, unless they are cached."""
         if self.limited(shard) is not None:
             return
         request = GetLimits(shard=shard)
         reply: GetLimitsReply = await self._session.read(
             shard, "meta.limits", request, deadline=deadline
         )
-        self._known[shard] = reply.version, frozenset(reply.domains)
+        self._cached_limits[shard] = reply.version, frozenset(reply.domains)
         state = self._session.known(shard)
         if state is not None:
             state.limits = max(state.limits, reply.version)
 
     def _version(self, shard: int) -> int:
-        """Give the version of what is limited in a shard; 0: nothing, -1: it is not known."""
+        """Return the version of a shard's quota limits; 0 for no limits, -1 if unknown."""
         state = self._session.known(shard)
         return -1 if state is None else state.limits
 
     def may_make(self, shard: int, directory: Attr, op: meta.Create) -> bool:
-        """Tell whether what is made in a directory needs no room in any quota."""
+        """Return whether a new inode in the directory is subject to no quota."""
         if not self._version(shard):
             return True
-        heir = change.inherit(directory, op)
-        owners = [Domain(USER, heir["uid"]), Domain(GROUP, heir["gid"])]
-        if heir["project"]:
-            owners.append(Domain(TREE, heir["project"]))
+        inherited = change.inherit(directory, op)
+        owners = [Domain(USER, inherited["uid"]), Domain(GROUP, inherited["gid"])]
+        if inherited["project"]:
+            owners.append(Domain(TREE, inherited["project"]))
         return self.limited(shard, *owners) is False
 
     def may_set(self, shard: int, attr: Attr, op: meta.SetAttr, charged: int) -> bool:
-        """Tell whether a change of attributes needs no room in any quota."""
+        """Return whether an attribute change adds no usage to any quota."""
         if not self._version(shard):
             return True
         gaining: tuple[Domain, ...] = ()
@@ -147,7 +148,7 @@ class Quotas:
     # --- growing
 
     def admits(self, file: File, end: int) -> bool:
-        """Tell whether a write that ends at `end` may be accepted."""
+        """Return whether quotas allow a write up to offset `end` without a new reservation."""
         if end <= file.size or end <= file.charged:
             return True
         shard = file.inode.shard
@@ -159,13 +160,13 @@ class Quotas:
     async def make_room(
         self, file: File, end: int, deadline: float, *, ahead: int = WINDOW
     ) -> None:
-        """Have room charged up to `end`, and `ahead` of it if there is. Raises EDQUOT, ENOENT."""
+        """Reserve quota up to `end`, plus `ahead` bytes if available. Raises EDQUOT, ENOENT."""
         await self.learn(file.inode.shard, deadline)
         attr = file.inode.attr
         owners = quota.domains(attr) if attr is not None else ()
         while True:
             try:
-                async with file.acquiring:  # one charge of a file at a time: the last one counts
+                async with file.acquiring:  # serialize charges: the last one wins
                     if self.admits(file, end) or await self._charge(file, end, ahead, deadline):
                         self._refused.pop(owners, None)
                     return
@@ -174,16 +175,16 @@ class Quotas:
                     raise
                 now = trio.current_time()
                 refused_s = now - self._refused.get(owners, -math.inf)
-                if ROOM_S <= refused_s < FULL_S:
+                if RETRY_FOR_S <= refused_s < FULL_S:
                     raise
             await self._trim(file)
-            if refused_s < ROOM_S:
-                await trio.sleep(AGAIN_S)
+            if refused_s < RETRY_FOR_S:
+                await trio.sleep(RETRY_PAUSE_S)
             else:
                 self._refused[owners] = now
 
     async def _charge(self, file: File, end: int, ahead: int, deadline: float) -> bool:
-        """Have a file charged; False when its lease is gone. Raises EDQUOT."""
+        """Reserve quota for a file; return False if its lease was lost. Raises EDQUOT."""
         shard = file.inode.shard
         op = Charge(ino=file.ino, size=end, want=end + ahead)
         with self._fences.request() as token:
@@ -192,17 +193,17 @@ class Quotas:
             except FsError as error:
                 if error.errno != errno.ESTALE:
                     raise
-                self._cache.forget(file.ino)  # the lease is gone: take it again
+                self._cache.forget(file.ino)  # the lease was lost; acquire it again
                 return False
             attr = result.attrs[0]
             held = self._cache.learn_attr(attr, 0, token)
             if held is not None and file.inode.modes & Lease.WRITE:
                 file.charged = max(file.charged, attr.charged)
-                self._charged[file] = _Resting(file, end)
+                self._charged[file] = _Reservation(file, end)
         return True
 
     async def narrowed(self, totals: Totals, tree: int, deadline: float) -> Totals:
-        """Give what a tree's quota leaves of the cluster's totals."""
+        """Return the cluster's totals capped by a directory quota."""
         reply: GetQuotaReply = await self._router.ask(
             ROOT_GROUP, "root.quota", GetQuota(tree=tree), deadline=deadline
         )
@@ -216,60 +217,60 @@ class Quotas:
             totals = replace(totals, inodes=used, inodes_max=reply.inodes_max)
         return totals
 
-    # --- giving back
+    # --- releasing reservations
 
     async def _run(self) -> None:
         while True:
             await trio.sleep(LOOK_S)
             async with open_tasks() as nursery:
-                for file, resting in list(self._charged.items()):
-                    if self._is_over(resting):
+                for file, reservation in list(self._charged.items()):
+                    if self._has_ended(reservation):
                         del self._charged[file]
-                    elif self._has_rested(resting):
+                    elif self._is_idle(reservation):
                         del self._charged[file]
-                        nursery.start_soon(self._give_back, file)
+                        nursery.start_soon(self._release, file)
 
-    def _is_over(self, resting: _Resting) -> bool:
-        file = resting.file
-        mine = file.inode.file is file and file.inode.modes & Lease.WRITE
-        return not mine or not file.charged
+    def _has_ended(self, reservation: _Reservation) -> bool:
+        file = reservation.file
+        leased = file.inode.file is file and file.inode.modes & Lease.WRITE
+        return not leased or not file.charged
 
-    def _has_rested(self, resting: _Resting) -> bool:
-        file = resting.file
-        if file.unclean or file.size != resting.size:
-            resting.size, resting.looks = file.size, 0
+    def _is_idle(self, reservation: _Reservation) -> bool:
+        file = reservation.file
+        if file.unclean or file.size != reservation.size:
+            reservation.size, reservation.looks = file.size, 0
             return False
-        resting.looks += 1
-        return resting.looks >= (OPEN_LOOKS if file.opens else RESTED_LOOKS)
+        reservation.looks += 1
+        return reservation.looks >= (OPEN_IDLE_POLLS if file.opens else IDLE_POLLS)
 
-    async def _trim(self, wanting: File) -> None:
-        """Give back what other files were promised beyond their sizes."""
+    async def _trim(self, requester: File) -> None:
+        """Release the quota that other files have reserved beyond their sizes."""
         async with open_tasks() as nursery:
-            for resting in list(self._charged.values()):
-                if resting.file is not wanting and not self._is_over(resting):
-                    nursery.start_soon(self._trim_one, resting)
+            for reservation in list(self._charged.values()):
+                if reservation.file is not requester and not self._has_ended(reservation):
+                    nursery.start_soon(self._trim_one, reservation)
 
-    async def _trim_one(self, resting: _Resting) -> None:
-        file = resting.file
+    async def _trim_one(self, reservation: _Reservation) -> None:
+        file = reservation.file
         async with file.acquiring:
-            needed = max(file.size, resting.wanted)
+            needed = max(file.size, reservation.wanted)
             if file.charged > needed:
-                file.charged = needed  # a write beyond it waits for this, and asks again
-                await self._tell(file, needed)
+                file.charged = needed  # a write beyond this waits, then reserves again
+                await self._reduce_charge(file, needed)
 
-    async def _give_back(self, file: File) -> None:
+    async def _release(self, file: File) -> None:
         async with file.acquiring:
             if file.unclean:
-                self._charged.setdefault(file, _Resting(file))
+                self._charged.setdefault(file, _Reservation(file))
                 return
-            file.charged = 0  # what is written from now on asks again, and is heard after this
-            await self._tell(file, 0)
+            file.charged = 0  # later writes reserve again, ordered after this release
+            await self._reduce_charge(file, 0)
 
-    async def _tell(self, file: File, size: int) -> None:
-        """Have a file charged no more than `size`."""
-        deadline = trio.current_time() + self._patience_s
+    async def _reduce_charge(self, file: File, size: int) -> None:
+        """Reduce a file's quota reservation to `size`."""
+        deadline = trio.current_time() + self._timeout_s
         op = Charge(ino=file.ino, size=size, want=size)
         try:
             await self._session.mutate(file.inode.shard, op, deadline=deadline)
         except CfsError as error:
-            _LOG.debug("charge_kept", ino=file.ino, error=str(error))  # until the lease goes
+            _LOG.debug("charge_kept", ino=file.ino, error=str(error))  # ends with the lease

@@ -1,14 +1,14 @@
-"""A large file on its way to the cluster while it is being written.
+"""Streaming flush: uploads a large file while it is still being written.
 
-A stream takes up what is dirty as it comes, behind what it took before, and commits what is durable
-in order, one commit at a time: a later one is sent when the one before was answered, so what
-survives a crash is always a prefix of what was written. Uploading never waits for a commit.
+A stream consumes contiguous dirty data as it arrives and commits the durable part in order. Each
+commit is sent after the previous one is acknowledged, so a crash always leaves a prefix of the
+written data. Uploading never waits for a commit.
 
-It holds the file's `flush_lock` all the while. `flushing` is what it took and has not committed; if
-it fails that becomes dirty again, under what was written since. It ends when the writer pauses or
-went elsewhere, when somebody waits for the lock, when it has taken what it was asked to
-(`until`), or after `STREAM_BYTES_MAX`. Without `until` the bytes behind the last lasting chunk
-boundary stay dirty, so that the stream that follows cuts where the content says.
+The stream holds the file's `flush_lock` throughout. `flushing` is the consumed but uncommitted
+data; on failure it becomes dirty again, beneath any newer writes. The stream ends when the writer
+pauses or seeks, when another task waits for the lock, at offset `until`, or after
+`STREAM_BYTES_MAX`. Without `until`, the data after the last stable chunk boundary stays dirty, so
+that the next stream still cuts at content-defined boundaries.
 """
 
 from __future__ import annotations
@@ -28,66 +28,68 @@ from cfs.fs.data.source import Part
 from cfs.net.tasks import open_tasks
 
 STREAM_BYTES_MIN = 4 << 20
-"""Less is uploaded at once: one segment or two."""
+"""Minimum dirty bytes for streaming; less (one or two segments) is uploaded in one step."""
 STREAM_BYTES_MAX = 1 << 30
-"""Chunks of one stream are remembered until it ends, some 5 MiB."""
+"""Maximum stream length; chunk references are held until the end, about 5 MiB of them."""
 PAUSE_S = 0.01
-"""A writer that gives nothing for so long does not hold up what it gave."""
+"""A stream ends when the writer is idle for this long, so that its data is not held up."""
 COMMIT_BYTES = 16 << 20
 COMMIT_S = 0.1
-"""What has landed gathers up to so much, or so long: an entry of the log for each segment made the
-metadata nodes take a seventh of a stream's processor time."""
+"""Uploaded extents are batched for up to this long, or `COMMIT_BYTES`, before a commit.
+
+With one log entry per segment, the metadata nodes used a seventh of a stream's CPU time.
+"""
 
 Commit = Callable[[list[Extent], Dirty], Awaitable[None]]
-"""Commits extents, and cuts their bytes out of what the stream has taken."""
+"""Callback that commits extents and removes their data from the stream's buffer."""
 
 
 class Stream:
-    """One stream; see the module. It is its own `Feed`."""
+    """One streaming flush of a file; implements the uploader's `Feed`."""
 
     def __init__(
         self, file: File, commit: Commit, charge: Callable[[int], None], until: int | None
     ) -> None:
-        """`charge` hears how the memory held changes when bytes are taken."""
+        """`charge` is called with the change in memory use when dirty data is consumed."""
         assert file.flushing is None
         self.offset = file.dirty.start
         self.whole = until is not None
         self.taken = Dirty()
-        """What was taken and is not committed: the file's `flushing`."""
+        """Data that the stream has consumed but not committed: the file's `flushing`."""
         self._file = file
         self._commit = commit
         self._charge = charge
         self._until = until
         self._end = self.offset
         self._wrote = trio.Event()
-        self._landed: list[Extent] = []
-        self._news = trio.Event()
+        self._uploaded: list[Extent] = []
+        self._progress = trio.Event()
         self._ended = False
         self._errors: list[CfsError] = []
-        """What ended it, once; taken out when it is raised, for it refers to this stream then."""
+        """The error that ended the stream; popped when raised, to avoid a reference cycle."""
 
     async def run(self, uploads: Uploads, avoid: Sequence[bytes]) -> None:
-        """Return once all that was taken is committed, but a tail. Raises what was met first."""
+        """Upload and commit all consumed data except a partial chunk. Raises the first error."""
         async with open_tasks() as nursery:
             nursery.start_soon(self._commit_all, nursery.cancel_scope)
             try:
-                # an upload that ended may lie in a cycle for long: it must not hold what was taken
+                # A finished upload may linger in a reference cycle and must not retain the data.
                 await uploads.stream(weakref.proxy(self), avoid=avoid)
             except CfsError as error:
                 self._errors = self._errors or [error]
             self._ended = True
-            self._news.set()
+            self._progress.set()
         if self._errors:
             raise self._errors.pop()
 
     def wrote(self) -> None:
-        """Hear that more of the file is dirty."""
+        """Notify the stream that the file has more dirty data."""
         self._wrote.set()
 
     # --- the feed
 
     async def next(self) -> Part | None:
-        """See `Feed.next`."""
+        """Return the next contiguous dirty run, or None to end the stream."""
         if self._errors:
             return None
         if not self._more():
@@ -100,16 +102,16 @@ class Stream:
                 return None
         dirty = self._file.dirty
         before = dirty.cost + self.taken.cost
-        offset, kept = dirty.take_first()
-        self.taken.keep(offset, kept)
+        offset, slab_slice = dirty.take_first()
+        self.taken.keep(offset, slab_slice)
         self._charge(dirty.cost + self.taken.cost - before)
-        self._end = offset + len(kept)
-        return Part(kept.slab, kept.start, kept.stop)
+        self._end = offset + len(slab_slice)
+        return Part(slab_slice.slab, slab_slice.start, slab_slice.stop)
 
     def landed(self, extents: Sequence[Extent]) -> None:
-        """See `Feed.landed`."""
-        self._landed += extents
-        self._news.set()
+        """Queue durable extents for the next commit."""
+        self._uploaded += extents
+        self._progress.set()
 
     def _more(self) -> bool:
         dirty = self._file.dirty
@@ -125,23 +127,23 @@ class Stream:
     # --- commits
 
     def _is_worth_a_commit(self) -> bool:
-        """Tell whether much has landed, or much of what the file holds: its writer may wait."""
-        landed = end_of(self._landed) - self._landed[0].offset
-        return landed >= min(COMMIT_BYTES, self._file.held // 3)
+        """Return whether enough is uploaded to commit, which may unblock the writer."""
+        uploaded = end_of(self._uploaded) - self._uploaded[0].offset
+        return uploaded >= min(COMMIT_BYTES, self._file.held // 3)
 
-    async def _next_news(self) -> None:
-        self._news = trio.Event()
-        await self._news.wait()
+    async def _wait_for_progress(self) -> None:
+        self._progress = trio.Event()
+        await self._progress.wait()
 
     async def _commit_all(self, scope: trio.CancelScope) -> None:
-        while self._landed or not self._ended:
-            if not self._landed:
-                await self._next_news()
+        while self._uploaded or not self._ended:
+            if not self._uploaded:
+                await self._wait_for_progress()
                 continue
             with trio.move_on_after(COMMIT_S):
                 while not self._ended and not self._is_worth_a_commit():
-                    await self._next_news()
-            extents, self._landed = self._landed, []
+                    await self._wait_for_progress()
+            extents, self._uploaded = self._uploaded, []
             try:
                 await self._commit(extents, self.taken)
             except CfsError as error:

@@ -1,7 +1,7 @@
-"""One task at a time with a file, in the order in which they asked.
+"""A compact first-in, first-out lock.
 
-What `trio.Semaphore(1)` does, in 50 bytes in place of 450 while nobody waits: each open file has
-two, and 100,000 may be open.
+It behaves like `trio.Semaphore(1)` but takes 50 bytes instead of 450 while uncontended. Each open
+file has two, and 100,000 files may be open.
 """
 
 from __future__ import annotations
@@ -13,29 +13,29 @@ from trio.lowlevel import ParkingLot, checkpoint
 
 
 class Turn:
-    """A lock that another task may release than the one that took it."""
+    """A FIFO lock that any task may release, not only the task that acquired it."""
 
     __slots__ = ("_lot", "on_wanted", "taken")
 
     def __init__(self) -> None:
         self.taken = False
         self.on_wanted: Callable[[], object] | None = None
-        """Tells a holder that would stay for long that a task waits."""
+        """Called when a task starts waiting, so that a long-term holder can release early."""
         self._lot: ParkingLot | None = None
 
     @property
     def wanted(self) -> bool:
-        """Tell whether somebody waits."""
+        """Whether any task is waiting for the lock."""
         return bool(self._lot)
 
     def acquire_nowait(self) -> None:
-        """Take it. Raises WouldBlock when it is taken."""
+        """Acquire the lock without waiting. Raises WouldBlock if it is held."""
         if self.taken:
             raise trio.WouldBlock
         self.taken = True
 
     def release(self) -> None:
-        """Hand it to who has waited longest, if anybody does."""
+        """Release the lock, passing it to the longest-waiting task."""
         self.on_wanted = None
         if self._lot:
             self._lot.unpark()
@@ -48,7 +48,7 @@ class Turn:
         await self.acquire()
 
     async def acquire(self) -> None:
-        """Take it; no checkpoint when it is free."""
+        """Acquire the lock; this is not a trio checkpoint if the lock is free."""
         if not self.taken:
             self.taken = True
             return

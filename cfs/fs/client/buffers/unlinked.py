@@ -1,8 +1,8 @@
 """Drops the dirty data of a closed file that has lost its last name.
 
-Nobody can read that data, so it need not be stored, with one exception: the kernel may still refer
+That data is unreachable, so it need not be stored, unless the kernel still refers
 to the inode. A process may have looked the name up just before, or hold an O_PATH descriptor, and
-open the file next. It must find what was written, so the data stays until the kernel forgets the
+open the file next. It must find the written data, so the data stays until the kernel forgets the
 inode, which normally follows the removal at once. Until then it is flushed like any other.
 """
 
@@ -18,7 +18,7 @@ from cfs.fs.client.inodes.cache import Cache
 
 
 class Unlinked:
-    """The unlinked files whose dirty data waits for the kernel."""
+    """Tracks unlinked files whose dirty data is kept until the kernel forgets the inode."""
 
     def __init__(self, cache: Cache, ownership: Ownership, writeback: Writeback) -> None:
         self.referenced: Callable[[int], bool] = lambda _ino: False
@@ -40,7 +40,7 @@ class Unlinked:
             self._expected.remove(ino)
 
     def is_expected(self, ino: int) -> bool:
-        """Return whether an inode is inside `expecting`."""
+        """Return whether an in-flight request may remove the inode's last name."""
         return ino in self._expected
 
     def removed(self, file: File) -> None:
@@ -59,6 +59,6 @@ class Unlinked:
         if file is None or file.opens or file.written_ns != written_ns:
             return
         self._writeback.cut(file.discard())
-        if file.inode.pending is None:  # else the answer to the removal does this
+        if file.inode.pending is None:  # otherwise the reply to the removal does this
             self._cache.forget(ino)
             self._ownership.settle(file)

@@ -1,14 +1,15 @@
-"""Brings dirty bytes to the cluster.
+"""Write-back: flushes dirty data to the cluster.
 
-A file is flushed by the timer, when it or the buffer grows large, by fsync, by a recall, and
-before an operation that must not survive without its bytes. One flush of a file at a time
-(`flush_lock`); commits of different files gather into one Mutate in the shard's data lane. A flush
-takes all dirty bytes there are, and commits them at once; where they are many and without gaps it
-is a `Stream`, which goes on with what is written meanwhile. From its second small `fsync` on
-a file has a `Journal`, which makes bytes durable before they are committed.
+A file is flushed by the timer, when it or the buffer grows large, by fsync, by a lease recall, and
+before an operation that must not survive a crash without the file's data. `flush_lock` allows one
+flush per file at a time; commits of different files are batched into one Mutate in the shard's data
+lane. A flush takes all dirty data and commits it at once. Large contiguous data is flushed by a
+`Stream`, which also picks up new writes. From its second small `fsync` on, a file uses a `Journal`,
+which makes data durable before it is committed.
 
-When a flush fails the bytes are dirty again. What may pass is tried again by the timer; what is
-final loses them, loudly: logged, and EIO at the next write, fsync and close of every open file.
+When a flush fails, the data becomes dirty again. The timer retries after transient errors. A
+permanent error loses the data: it is logged, and each open handle reports EIO at its next write,
+fsync or close.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ from cfs.net.tasks import run_all
 _LOG = structlog.get_logger()
 
 RETRY_S = 0.5
-"""Pause after a flush that failed for a reason that may pass."""
+"""Delay before retrying a flush that failed with a transient error."""
 
 
 class Writeback:
-    """The flusher of one client."""
+    """Flushes the dirty data of one client."""
 
     def __init__(
         self,
@@ -86,18 +87,18 @@ class Writeback:
         self._fences = fences
         self._buffer = buffer
         self._limits = limits
-        self._landing = landing
+        self._receive_buffer = landing
         self._space = space
         self._uploads = uploads
         self._router = router
         self._kick = trio.Event()
         self._flushing: set[File] = set()
         self._due: deque[tuple[File, bool]] = deque()
-        """Files that wait for a flusher, and whether their last bytes may wait longer."""
+        """Files awaiting a flush task, each with whether its partial last chunk may stay dirty."""
         self._flushers = 0
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Begin to flush."""
+        """Start the background flush timer."""
         self._nursery = nursery
         nursery.start_soon(self._run)
 
@@ -115,7 +116,7 @@ class Writeback:
             self._kick.set()
 
     def cut(self, change: int) -> None:
-        """Note that dirty bytes were forgotten."""
+        """Account for discarded dirty data; `change` is the change in memory use."""
         self._buffer.add(change)
 
     async def sync(self, file: File, deadline: float) -> None:
@@ -133,16 +134,15 @@ class Writeback:
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
         for_recall: bool = False, follow: Follow | None = None,
     ) -> None:  # fmt: skip
-        """Return once every byte written before the call is committed (but a held tail).
+        """Commit all data written before the call; `hold_tail` may leave a partial chunk.
 
-        `follow` is sent right behind the commit of a small file, in the same round.
-
-        Raises what the commit met: the bytes are dirty again unless it is final. For a recall it
-        returns, the bytes suspect, when the lease turns out to be gone.
+        `follow` is sent directly after the commit of a small file, in the same round trip. Raises
+        the commit's error; unless that is permanent, the data is dirty again. With `for_recall`, a
+        lost lease ends the flush and leaves the data suspect.
         """
         if file.journal is not None:
             await self._end_journal(file.journal, deadline)
-        if file.in_line and file.flushing is not None:  # behind operations that have time
+        if file.in_line and file.flushing is not None:  # queued behind lazy operations
             lane = self._session.trusted_lane(file.inode.shard)
             if lane is not None:
                 lane.hurry()
@@ -162,7 +162,7 @@ class Writeback:
             except NoSpace:
                 if not synced or trio.current_time() + RETRY_S > deadline:
                     raise
-                await trio.sleep(RETRY_S)  # it was accepted: garbage is being freed for it
+                await trio.sleep(RETRY_S)  # accepted data must be stored: wait for GC
 
     async def _acquire(self, file: File, deadline: float) -> None:
         """Take the WRITE lease again for a flush; the data of a reclaimed inode is dropped."""
@@ -170,14 +170,14 @@ class Writeback:
             await self._ownership.acquire(file, deadline)
         except FsError as error:
             if error.errno == errno.ENOENT:
-                self._judge(file, error)
+                self._handle_failure(file, error)
             raise
 
     async def flush_held(
         self, file: File, deadline: float, *, synced: bool = False, hold_tail: bool = False,
         follow: Follow | None = None,
     ) -> None:  # fmt: skip
-        """As `flush`, for who holds the file's lock; returns when the WRITE lease is gone."""
+        """Flush with the flush lock already held; returns early if the WRITE lease is lost."""
         avoid: tuple[bytes, ...] = ()
         while file.dirty and file.inode.modes & Lease.WRITE:
             try:
@@ -209,9 +209,9 @@ class Writeback:
             commit = _commit(file, new, size)
             with self._fences.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, deadline)
-                # with the operations in line for a file just made: one entry of the log for all
+                # Chain with the queued operations of a new file, so they share one log entry.
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
-                waiting = lane.enqueue(commit, chained=inline and _is_being_made(file))
+                waiting = lane.enqueue(commit, chained=inline and _has_queued_changes(file))
                 file.in_line = True
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
@@ -222,12 +222,12 @@ class Writeback:
             if self._put_back(file, error):
                 return
             raise
-        self._landed(file, new, attr)
+        self._committed(file, new, attr)
 
     async def _stream(
         self, file: File, deadline: float, *, until: int | None, avoid: tuple[bytes, ...]
     ) -> None:
-        """Flush as a stream; without `until` its commits have time as they come."""
+        """Flush a file as a stream; without `until`, each commit gets a fresh deadline."""
 
         async def commit(extents: list[Extent], taken: Dirty) -> None:
             op = _commit(file, extents)
@@ -259,9 +259,10 @@ class Writeback:
         self._cleaned(file)
 
     def commit_ahead(self, file: File, *, awaited: bool) -> bool:
-        """Put a small file's dirty bytes in line for an operation that follows at once.
+        """Queue the commit of a small file's dirty data ahead of a dependent operation.
 
-        `awaited`: it would wait for them. False: flush them. True too if there are none left.
+        `awaited` means that the operation would otherwise wait for a flush, which raises the size
+        limit. Returns False if the caller must flush instead, and True if no unqueued data remains.
         """
         if file.journal is not None:
             file.journal.close()
@@ -282,15 +283,17 @@ class Writeback:
         token = self._fences.begin()
         waiting = lane.enqueue(commit, chained=True, lazy=True)
         file.in_line = True
-        self._nursery.start_soon(self._finish_ahead, file, lane, waiting, token)
+        self._nursery.start_soon(self._finish_queued_commit, file, lane, waiting, token)
         return True
 
-    async def _finish_ahead(self, file: File, lane: Lane, waiting: Waiting, token: int) -> None:
-        """Take in the answer to the commit of `flushing`, and let go of the file's lock."""
+    async def _finish_queued_commit(
+        self, file: File, lane: Lane, waiting: Waiting, token: int
+    ) -> None:
+        """Process the reply to the queued commit of `flushing`, then release the flush lock."""
         try:
             _, result = await lane.answer(waiting, deadline=math.inf)
             self._cache.learn_change(result.attrs[0], token)
-            self._landed(file, list(waiting.op.extents), result.attrs[0])
+            self._committed(file, list(waiting.op.extents), result.attrs[0])
         except BaseException as error:
             if file.journal is not None and _is_stale(error):
                 self._replayed(file, file.journal)
@@ -303,7 +306,7 @@ class Writeback:
             self._ownership.settle(file)
 
     def small(self, file: File) -> bool:
-        """Tell whether a file travels in the metadata entry."""
+        """Return whether a file is small enough to be stored inline in the metadata."""
         return file.size <= self._limits.inline
 
     def _take(self, file: File) -> Dirty:
@@ -313,16 +316,16 @@ class Writeback:
         return taken
 
     def _put_back(self, file: File, error: BaseException) -> bool:
-        """Make what was not committed dirty again, or lost; True: with another lease it may go."""
+        """Re-dirty or discard the data of a failed flush; return True if the lease was lost."""
         self._buffer.add(file.put_back())
         file.synced_epoch = -1
         if _is_stale(error):
-            self._cache.forget(file.ino)  # the lease is gone: take it again, and compare
+            self._cache.forget(file.ino)  # acquire the lease again and compare versions
             return True
-        self._judge(file, error)
+        self._handle_failure(file, error)
         return False
 
-    def _landed(self, file: File, new: list[Extent], attr: meta.Attr) -> None:
+    def _committed(self, file: File, new: list[Extent], attr: meta.Attr) -> None:
         taken, file.flushing = file.flushing, None
         assert taken is not None
         file.committed(new, attr)
@@ -331,7 +334,7 @@ class Writeback:
         self._cleaned(file)
 
     def _cleaned(self, file: File) -> None:
-        """Note that everything taken is committed."""
+        """Update the set of dirty files after a completed flush."""
         if not file.dirty:
             self._unclean.pop(file, None)
         else:
@@ -343,9 +346,9 @@ class Writeback:
         small = file.size <= self._limits.inline
         if small or (synced and taken.size - taken.holes <= self._limits.inline_awaited):
             return self._inline(taken)
-        with ExitStack() as ends:
-            # an upload that ended may lie in a cycle for long: it must not hold the bytes
-            views = [(at, ends.enter_context(memoryview(data))) for at, data in taken.joined()]
+        with ExitStack() as stack:
+            # A finished upload may linger in a reference cycle and must not retain the data.
+            views = [(at, stack.enter_context(memoryview(data))) for at, data in taken.joined()]
             runs = [Run(offset, view) for offset, view in views]
             lists = await self._uploads.write(runs, avoid=avoid) if runs else []
         return taken.with_holes([extent for run in lists for extent in run])
@@ -359,8 +362,8 @@ class Writeback:
         ]
         return taken.with_holes(extents)
 
-    def _judge(self, file: File, error: BaseException) -> None:
-        """Decide what a failed flush means for the bytes."""
+    def _handle_failure(self, file: File, error: BaseException) -> None:
+        """Schedule a retry after a failed flush, or discard the data on a permanent error."""
         file.flush_after = trio.current_time() + RETRY_S
         match error:
             case NoSpace():
@@ -372,7 +375,7 @@ class Writeback:
                 if file.opens or error.errno != errno.ENOENT:
                     self._ownership.fail(file, error)
                 self._ownership.discard(file)
-                # the kernel may have its size
+                # the kernel may have cached the uncommitted size
                 self._nursery.start_soon(self._leases.let_go, [file.ino])
             case CfsError():
                 _LOG.warning("flush_failed", ino=file.ino, error=str(error))
@@ -380,21 +383,21 @@ class Writeback:
                 pass
 
     async def flush_all(self, deadline: float) -> None:
-        """Commit everything. Raises the first error met, after trying all."""
+        """Commit the dirty data of all files. Raises the first error after trying them all."""
 
-        async def one(file: File) -> None:
+        async def flush_file(file: File) -> None:
             try:
                 await self.flush(file, deadline, synced=True)
             except FsError as error:
-                if error.errno != errno.ENOENT or file.opens:  # else nobody misses the bytes
+                if error.errno != errno.ENOENT or file.opens:  # else closed and deleted
                     raise
 
-        await run_all(one, list(self._unclean))
+        await run_all(flush_file, list(self._unclean))
 
     # --- journals
 
     def _may_record(self, file: File) -> bool:
-        """Tell whether the dirty bytes are few, and nothing has to be durable before them."""
+        """Return whether the dirty data fits a journal record and nothing must precede it."""
         lane = self._session.trusted_lane(file.inode.shard)
         return (
             file.synced_epoch == file.inode.epoch
@@ -405,7 +408,7 @@ class Writeback:
         )
 
     def _begin_journal(self, file: File) -> Journal | None:
-        """Begin a journal if its first record can follow at once."""
+        """Open a journal if its first record can be sent immediately."""
         shard = self._session.known(file.inode.shard)
         if shard is None or self._router.level() < levels.JOURNALS:
             return None
@@ -429,7 +432,7 @@ class Writeback:
         return journal
 
     async def _record(self, file: File, journal: Journal) -> bool:
-        """Make the dirty bytes durable by the journal; False: they have to be flushed."""
+        """Write the dirty data to the journal; return False if it must be flushed instead."""
         await journal.turn.acquire()
         try:
             if journal.closing is not None:
@@ -448,7 +451,7 @@ class Writeback:
         try:
             with trio.move_on_after(AGE_S_MAX):
                 await journal.closed.wait()
-            await self._finish_ahead(file, lane, journal.close(), token)
+            await self._finish_queued_commit(file, lane, journal.close(), token)
         finally:
             file.journal = None
             journal.ended.set()
@@ -458,10 +461,12 @@ class Writeback:
         with trio.move_on_at(deadline):
             await journal.ended.wait()
             return
-        raise DeadlineExceeded(f"inode {journal.name.ino}: its shard gave no answer")
+        raise DeadlineExceeded(
+            f"inode {journal.name.ino}: timed out waiting for its metadata shard"
+        )
 
     def _replayed(self, file: File, journal: Journal) -> None:
-        """Note that the lease went before a journal's commit: the leader replayed its records."""
+        """Handle a lease lost before a journal's commit: the leader has replayed the records."""
         assert file.flushing is not None
         if journal.durable_count:
             file.base_version = journal.name.data_version + 1
@@ -484,7 +489,7 @@ class Writeback:
             for file in list(self._unclean):
                 self._start_if_due(file, now)
             if not self._unclean:
-                self._landing.trim()
+                self._receive_buffer.trim()
             self._leases.send(self._nursery)
             if self._kick.is_set():  # pressure on files that are being flushed already
                 await trio.sleep(0.002)
@@ -521,19 +526,19 @@ class Writeback:
 
 
 def _commit(file: File, extents: list[Extent], size: int | None = None) -> meta.Commit:
-    """Return the commit of extents, with the times of now: they may have been set since."""
+    """Build a commit with the file's current times, which may have been set since the write."""
     return meta.Commit(
         ino=file.ino, extents=tuple(extents), size=size, mtime_ns=file.mtime_ns,
         ctime_ns=file.written_ns,
     )  # fmt: skip
 
 
-def _is_being_made(file: File) -> bool:
-    """Tell whether operations are in line for a file that will be there behind them."""
+def _has_queued_changes(file: File) -> bool:
+    """Return whether a file has queued operations and still exists after them."""
     inode = file.inode
     return inode.pending is not None and (inode.attr is None or inode.attr.nlink > 0)
 
 
 def _is_stale(error: BaseException) -> bool:
-    """Tell whether a commit found its lease gone."""
+    """Return whether a commit failed because its lease was lost."""
     return isinstance(error, FsError) and error.errno == errno.ESTALE

@@ -1,7 +1,7 @@
-"""When inodes were read here: shown at once, told to the shards a little later, many together.
+"""Access times: updated locally at once, and sent to the shards later in batches.
 
-A read that moves an access time costs no operation of its own. What no
-shard was told yet is lost with a client that is killed, and when the inode is changed before.
+A read that updates the atime needs no operation of its own. An unsent atime is lost if the client
+is killed or the inode changes first.
 """
 
 from __future__ import annotations
@@ -20,61 +20,61 @@ from cfs.net.ports import WallClock
 _LOG = structlog.get_logger()
 
 TELL_S = 10.0
-TOLD_MAX = 256
-"""Told in one message: a shard is busy with them for a few milliseconds."""
-NOTED_MAX = 1 << 16
-"""More than is read in that time; while shards are silent the oldest go."""
+BATCH_MAX = 256
+"""Maximum atimes per message; applying them takes a shard a few milliseconds."""
+PENDING_MAX = 1 << 16
+"""Maximum unsent atimes, more than one interval produces; the oldest are dropped."""
 
 
 class AccessTimes:
-    """The access times that only this client knows."""
+    """Access times that have not been sent to the shards yet."""
 
     def __init__(self, router: Router, inodes: Inodes, clock: WallClock) -> None:
         self.kept = True
-        """Whether reads move access times: not on a mount that is read-only or `noatime`."""
+        """Whether reads update access times; false on read-only and `noatime` mounts."""
         self._router = router
         self._inodes = inodes
         self._clock = clock
-        self._noted: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
 
     def note(self, inode: Inode, attr: Attr, mtime_ns: int) -> None:
-        """Note that an inode is read now; `mtime_ns`: its last write, if not in `attr` yet."""
+        """Record a read of an inode; `mtime_ns` is its last write, possibly newer than `attr`."""
         if not self.kept:
             return
         seen_ns = max(attr.atime_ns, inode.atime_ns)
         now_ns = self._clock.time_ns()
         if is_due(seen_ns, max(attr.mtime_ns, mtime_ns), attr.ctime_ns, now_ns):
-            # a shard's clock may be ahead of this one: what is read was there already
-            inode.atime_ns = self._noted[inode.ino] = max(now_ns, attr.ctime_ns + 1)
-            if len(self._noted) > NOTED_MAX:
-                del self._noted[next(iter(self._noted))]
+            # The shard's clock may be ahead of ours, but a read must come after the ctime.
+            inode.atime_ns = self._pending[inode.ino] = max(now_ns, attr.ctime_ns + 1)
+            if len(self._pending) > PENDING_MAX:
+                del self._pending[next(iter(self._pending))]
 
     async def run(self) -> None:
-        """Tell what is noted, now and then; for ever."""
+        """Send the pending access times periodically, until cancelled."""
         while True:
             await trio.sleep(TELL_S)
             await self.tell(trio.current_time() + TELL_S)
 
     async def tell(self, deadline: float) -> None:
-        """Tell the shards what is noted, except of inodes with changes that are on their way."""
-        noted, self._noted = self._noted, {}
+        """Send the pending access times, except for inodes with queued operations."""
+        pending, self._pending = self._pending, {}
         by_shard: dict[int, list[tuple[int, int]]] = {}
-        for ino, read_ns in noted.items():
+        for ino, read_ns in pending.items():
             inode = self._inodes.get(ino)
             if inode is not None and inode.pending is not None:
-                self._noted[ino] = read_ns
+                self._pending[ino] = read_ns
             else:
                 by_shard.setdefault(shard_of(Ino(ino)), []).append((ino, read_ns))
         for shard, times in by_shard.items():
-            for start in range(0, len(times), TOLD_MAX):
-                part = Accessed(shard=shard, times=tuple(times[start : start + TOLD_MAX]))
-                await self._tell(part, deadline)
+            for start in range(0, len(times), BATCH_MAX):
+                part = Accessed(shard=shard, times=tuple(times[start : start + BATCH_MAX]))
+                await self._send(part, deadline)
 
-    async def _tell(self, told: Accessed, deadline: float) -> None:
-        group = group_of(ShardId(told.shard))
+    async def _send(self, request: Accessed, deadline: float) -> None:
+        group = group_of(ShardId(request.shard))
         try:
-            await self._router.ask(group, "meta.accessed", told, deadline=deadline)
+            await self._router.ask(group, "meta.accessed", request, deadline=deadline)
         except (Retryable, DeadlineExceeded):
-            self._noted = dict(told.times) | self._noted
+            self._pending = dict(request.times) | self._pending
         except CfsError as error:
-            _LOG.warning("access_times_refused", shard=told.shard, error=str(error))
+            _LOG.warning("access_times_refused", shard=request.shard, error=str(error))

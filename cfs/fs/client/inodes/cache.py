@@ -1,16 +1,18 @@
-"""Attributes and directory entries learnt under a lease.
+"""The cache of attributes and directory entries, valid under leases.
 
-What an `Inode` says counts while its `modes` hold READ or WRITE and the session in its shard is
-trusted; a directory's lease covers its entries, present and absent. A directory
-listed from end to end under one lease is *complete*: a name it does not have is absent, and it can
-be listed from here. Of a large one that is delegated the oldest names are *folded*: what is folded
-is asked for again, what is not is absent still.
+An `Inode`'s cached state is valid while its `modes` include READ or WRITE and the session in its
+shard is trusted. A directory's lease covers its entries, including negative ones. A directory
+listed from start to end under one lease is *complete*: an uncached name does not exist, and
+listings are served from the cache. In a large delegated directory the oldest entries are *folded*
+into a Bloom filter: a name that matches the filter is looked up again, and any other uncached name
+still does not exist.
 
-The newest wins: attributes by their `version`, entries by the applied index `at` of the reply. A
-reply that crossed the end of a lease, or an own change whose answer left nothing newer here, does
-not get in (`fences`). What an own change under way touches is not told (`underway`). Bounded in
-inodes and entries; what is pushed out gives its lease back (see `leases`).
-Nodes in use (open, dirty) are never pushed out.
+The newest data wins: attributes by `version`, entries by the reply's applied index `at`. A reply is
+not cached if it raced with the end of a lease, or with a local mutation whose reply left nothing
+newer in the cache (`fences`). State touched by an in-flight mutation is not served (`in_flight`).
+
+The numbers of inodes and entries are limited. Evicting an inode releases its lease (see `leases`).
+Open and dirty inodes are never evicted.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ _DATA = Lease.READ | Lease.WRITE
 
 
 class Cache:
-    """What one client has learnt of its inodes."""
+    """One client's cache of attributes and directory entries."""
 
     def __init__(
         self, inodes: Inodes, session: Session, leases: Leases, fences: Fences, limits: Limits,
@@ -45,30 +47,30 @@ class Cache:
         self.inodes = self._inodes = inodes
         inodes.shrink = self._shrink
         self._session = session
-        self._underway = underway
-        underway.known = self._leads_to
+        self._in_flight = underway
+        underway.known = self._resolve_cached
         self._fences = fences
         self._limits = limits
         self._leases = leases
         self._entries = 0
         self._entries_max = limits.entries
-        """Beyond this something is pushed out; higher while inodes in use have too many."""
+        """Entry count that triggers eviction; raised while pinned inodes exceed the limit."""
 
-    # --- asking
+    # --- lookups
 
     def use(self, ino: int) -> Inode | None:
-        """Give an inode if it is here, as one that is used now."""
+        """Return a cached inode and mark it as recently used."""
         inode = self._inodes.get(ino)
         if inode is not None:
             self._inodes.move_to_end(ino)
         return inode
 
     def leased(self, inode: Inode) -> bool:
-        """Tell whether what `inode` says counts now."""
+        """Return whether a valid lease covers the inode's cached state."""
         return bool(inode.modes & _DATA) and self._session.trusted(inode.shard)
 
     def attr(self, ino: int) -> Attr | None:
-        """Give attributes that count now."""
+        """Return an inode's cached attributes if they are valid."""
         inode = self._inodes.get(ino)
         if inode is None or inode.attr is None or inode.changing or not self.leased(inode):
             return None
@@ -76,17 +78,17 @@ class Cache:
         return inode.attr
 
     def name(self, parent: int, name: bytes) -> Name | None:
-        """Give what counts now of a name, absent ones too; None: not known."""
+        """Return a valid cached directory entry, possibly negative; None on a cache miss."""
         inode = self._inodes.get(parent)
-        if inode is None or not self.leased(inode) or (parent, name) in self._underway.names:
+        if inode is None or not self.leased(inode) or (parent, name) in self._in_flight.names:
             return None
-        found = inode.entries.get(name)
-        if found is None and inode.complete and inode.decides(name):
+        entry = inode.entries.get(name)
+        if entry is None and inode.complete and inode.decides(name):
             return Name(name, 0, 0, UNKNOWN_COOKIE, 0)
-        return found
+        return entry
 
     def listing(self, ino: int) -> list[Name] | None:
-        """Give the entries of a directory in cookie order, if all are known and count now."""
+        """Return a directory's entries in cookie order, if all are cached and valid."""
         inode = self._inodes.get(ino)
         if inode is None or not inode.complete or inode.folded or not self.leased(inode):
             return None
@@ -104,16 +106,16 @@ class Cache:
         return inode.listing
 
     def present(self, ino: int) -> list[Name]:
-        """Give the entries known here of a directory whose names are all known, in any order."""
+        """Return the cached positive entries of a complete directory, in any order."""
         inode = self._inodes.get(ino)
         if inode is None or not inode.complete or not self.leased(inode):
             return []
         return [name for name in inode.entries.values() if name.ino]
 
-    # --- learning
+    # --- filling the cache
 
     def learn_attr(self, attr: Attr, modes: int, token: int) -> Inode | None:
-        """Take attributes and granted modes in; None when the lease is gone already."""
+        """Cache attributes and granted lease modes; return None if the lease is already lost."""
         ino = attr.ino
         if not self._fences.passes(token, ino):
             return None
@@ -127,31 +129,31 @@ class Cache:
         if not inode.modes & _DATA:
             return None
         if inode.pending is not None and inode.attr is not None:
-            _put_off(inode, attr)
+            _defer(inode, attr)
         elif inode.attr is None or attr.version >= inode.attr.version:
             inode.attr = attr
         return inode
 
     def learn_change(self, attr: Attr, token: int) -> None:
-        """Take the attributes that an own mutation answered in, where a lease covers them.
+        """Cache the attributes returned by this client's mutation, if a lease covers them.
 
-        The server recalls nothing for an own change: where the answer may not get in (a lease was
-        reasserted meanwhile), what was known before it is forgotten, and what was asked before it
-        does not get in either.
+        The shard does not recall leases from the client that makes a change. So if the reply cannot
+        be cached (a lease was reasserted in the meantime), the older attributes are dropped and
+        replies to earlier requests are fenced off.
         """
         inode = self._inodes.get(attr.ino)
         if inode is None:
             self._fences.close_ino(attr.ino)
             return
         if inode.pending is not None:
-            _put_off(inode, attr)
+            _defer(inode, attr)
             return
         if self.learn_attr(attr, 0, token) is None:
             inode.attr = None
             self._fences.close_ino(attr.ino)
 
     def change_name(self, parent: int, name: Name, token: int) -> None:
-        """Take in what an own mutation made of a name; see `learn_change`."""
+        """Cache a directory entry changed by this client's mutation; see `learn_change`."""
         inode = self._inodes.get(parent)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, parent):
             self.learn_name(parent, name, token)
@@ -159,17 +161,17 @@ class Cache:
             self.unlearn_name(parent, name.name)
 
     def set_name(self, inode: Inode, name: Name) -> None:
-        """Take in what an operation carried out here made of a name."""
+        """Cache a directory entry changed by a locally applied operation."""
         old = inode.entries.pop(name.name, None)
         if old is None:
             self._entries += 1
-        inode.entries[name.name] = name  # the latest is the last
+        inode.entries[name.name] = name  # newest last
         inode.relist(old, name)
         if self._entries > self._entries_max:
             self._shrink()
 
     def grant_directory(self, ino: int, modes: int, token: int) -> bool:
-        """Note a lease on a directory; False when it is not held (any more)."""
+        """Record a granted directory lease; return whether the lease is still held."""
         inode = self.use(ino)
         if not self._fences.passes(token, ino):
             return False
@@ -179,7 +181,7 @@ class Cache:
         return inode is not None and bool(inode.modes & _DATA)
 
     def learn_name(self, parent: int, name: Name, token: int) -> None:
-        """Take an entry (or an absence) in, where a lease covers it and nothing newer is known."""
+        """Cache a positive or negative entry, if it is leased and nothing newer is cached."""
         inode = self._inodes.get(parent)
         if inode is None or not inode.modes & _DATA or not self._fences.passes(token, parent):
             return
@@ -188,44 +190,44 @@ class Cache:
             if old.at > name.at:
                 return
             if old.at == name.at and old.ino != name.ino:
-                self.unlearn_name(parent, name.name)  # two operations of one batch: ask
+                self.unlearn_name(parent, name.name)  # same batch, so the order is unknown
                 return
             if old.ino == name.ino and old.cookie and not name.cookie:
                 name = msgspec.structs.replace(name, cookie=old.cookie)
             del inode.entries[name.name]
         else:
             self._entries += 1
-        inode.entries[name.name] = name  # the latest is the last
+        inode.entries[name.name] = name  # newest last
         inode.relist(old, name)
         if self._entries > self._entries_max:
             self._shrink()
 
     def unlearn_name(self, parent: int, name: bytes) -> None:
-        """Forget what a directory says of a name; what was asked before does not get in either."""
+        """Invalidate a directory entry and fence off replies to earlier requests."""
         self._fences.close_ino(parent)
         inode = self._inodes.get(parent)
         if inode is not None:
-            inode.epoch = next(self._inodes.epochs)  # a listing under way would not have it
+            inode.epoch = next(self._inodes.epochs)  # a listing in progress would miss the entry
             inode.complete = False
             inode.listing = None
             if inode.entries.pop(name, None) is not None:
                 self._entries -= 1
 
     def touched(self, op: Any) -> Touched:
-        """Tell what an operation changes."""
-        return touched_by(op, self._leads_to)
+        """Return the directory entries and inodes that an operation changes."""
+        return touched_by(op, self._resolve_cached)
 
-    def _leads_to(self, parent: int, name: bytes) -> tuple[int, bool]:
+    def _resolve_cached(self, parent: int, name: bytes) -> tuple[int, bool]:
         inode = self._inodes.get(parent)
-        found = inode.entries.get(name) if inode is not None else None
-        if found is None or not found.ino:
-            told = inode and self.leased(inode) and inode.complete and inode.decides(name)
-            return 0, not found and not told
-        attr = inode.attr if (inode := self._inodes.get(found.ino)) is not None else None
-        return found.ino, attr is None or attr.nlink <= 1 or found.kind == stat.S_IFDIR
+        entry = inode.entries.get(name) if inode is not None else None
+        if entry is None or not entry.ino:
+            absent = inode and self.leased(inode) and inode.complete and inode.decides(name)
+            return 0, not entry and not absent
+        attr = inode.attr if (inode := self._inodes.get(entry.ino)) is not None else None
+        return entry.ino, attr is None or attr.nlink <= 1 or entry.kind == stat.S_IFDIR
 
     def unlearn(self, op: Any) -> tuple[int, ...]:
-        """Forget what an own operation changed; give the inodes concerned."""
+        """Invalidate the cached state that an operation changed; return the affected inodes."""
         touched = self.touched(op)
         for parent, name in touched.names:
             self.unlearn_name(parent, name)
@@ -239,39 +241,39 @@ class Cache:
         return touched.inos
 
     def learn_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:
-        """Take an entry as the server lists it in."""
+        """Cache a directory entry from a shard's reply."""
         name = Name(entry.name, entry.ino, entry.kind, entry.cookie, at)
         self.learn_name(parent, name, token)
 
     def complete(self, ino: int, token: int, folded: NameFilter | None = None) -> None:
-        """Note that every entry was learnt, or folded, since `token` was taken, under one lease."""
+        """Mark a directory as fully cached, if its lease has been held since `token`."""
         inode = self._inodes.get(ino)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, ino):
             inode.complete = True
             inode.folded = folded or inode.folded
 
-    # --- losing
+    # --- invalidation and eviction
 
     def forget(self, ino: int) -> None:
-        """Drop what was learnt of an inode, and every mode on it."""
+        """Drop an inode's cached state and lease modes."""
         self._fences.close_ino(ino)
         inode = self._inodes.get(ino)
         if inode is not None:
             self._clear(inode)
 
     def forget_shard(self, shard: int) -> list[Inode]:
-        """Drop what was learnt from a shard; give its inodes."""
+        """Drop the cached state of all inodes of a shard, and return those inodes."""
         inodes = [n for n in self._inodes.values() if n.shard == shard]
         for inode in inodes:
             self._clear(inode)
         return inodes
 
     def held(self, shard: int) -> list[Held]:
-        """List the READ and WRITE leases held in a shard, as far as it knows the inodes."""
+        """Return the READ and WRITE leases in a shard, except on inodes not yet created there."""
         return [
             Held(n.ino, int(n.modes))
             for n in self._inodes.values()
-            if n.shard == shard and n.modes and not n.made  # it grants those when it makes them
+            if n.shard == shard and n.modes and not n.made  # granted at creation
         ]
 
     def _clear(self, inode: Inode) -> None:
@@ -286,27 +288,28 @@ class Cache:
         self._leases.lost(inode)
 
     def tend(self) -> None:
-        """Push out what was in use when it was too much; call now and then."""
+        """Evict inodes that were pinned when the cache overflowed; call periodically."""
         if len(self._inodes) > self._limits.inodes or self._entries > self._limits.entries:
             self._shrink()
 
     def _shrink(self) -> None:
-        """Push out the least recently used; an eighth at once, so that it is rare.
+        """Evict the least recently used inodes, an eighth at a time to keep eviction rare.
 
-        Where inodes in use leave it above the bound, it is tried again an eighth later, or by
-        `tend`.
+        If pinned inodes keep the cache above its limit, eviction is retried after it has grown by
+        another eighth, or by `tend`.
         """
         limits = self._limits
         if self._entries > limits.entries * 7 // 8:
             self._fold()
-        self._push_out_oldest()
+        self._evict_oldest()
         self._inodes.count_max = max(limits.inodes, len(self._inodes) + limits.inodes // 8)
         self._entries_max = max(limits.entries, self._entries + limits.entries // 8)
 
     def _fold(self) -> None:
-        """Drop the oldest absences of large delegated directories, then fold their oldest names.
+        """Shrink large delegated directories by moving old entries into their Bloom filters.
 
-        None of an operation in line; names only as far as half of the bound is left free.
+        Old negative entries are dropped first. Entries of queued operations are never touched, and
+        folding stops when the cache is half full.
         """
         kept = self._limits.entries_unfolded
         for inode in self._inodes.values():
@@ -324,7 +327,7 @@ class Cache:
                 inode.fold(name.name)
                 self._entries -= 1
 
-    def _push_out_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         inodes_goal = self._limits.inodes * 7 // 8
         entries_goal = self._limits.entries * 7 // 8
         for ino in list(self._inodes):
@@ -335,9 +338,9 @@ class Cache:
                 continue
             if len(self._inodes) <= inodes_goal and not inode.entries:
                 continue
-            self._push_out(inode)
+            self._evict(inode)
 
-    def _push_out(self, inode: Inode) -> None:
+    def _evict(self, inode: Inode) -> None:
         modes = inode.modes
         self._clear(inode)
         del self._inodes[inode.ino]
@@ -347,22 +350,22 @@ class Cache:
             self._session.part(inode.ino)
 
 
-def _put_off(inode: Inode, attr: Attr) -> None:
-    """Keep a reply for when nothing is in line any more: then the newest of all counts."""
+def _defer(inode: Inode, attr: Attr) -> None:
+    """Save a reply's attributes until the inode's queued operations finish; the newest wins."""
     if inode.newer is None or attr.version > inode.newer.version:
         inode.newer = attr
 
 
 def _with_cookies(names: list[Name]) -> list[Name] | None:
-    """Give new names the cookies they get in the shard; None where that cannot be told here."""
+    """Predict the readdir cookies of new entries; return None on a hash collision."""
     hashes: set[int] = set()
     out: list[Name] = []
     for name in names:
         hash58 = keys.name_hash(name.name)
         if hash58 in hashes:
-            return None  # the shard chose their places by the order in which they came and went
+            return None  # the cookies depend on the order of past creations and removals
         hashes.add(hash58)
-        known = name.cookie != UNKNOWN_COOKIE
-        cookie = name.cookie if known else keys.cookie(hash58, 0)
+        has_cookie = name.cookie != UNKNOWN_COOKIE
+        cookie = name.cookie if has_cookie else keys.cookie(hash58, 0)
         out.append(msgspec.structs.replace(name, cookie=cookie))
     return out

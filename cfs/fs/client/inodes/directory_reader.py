@@ -1,4 +1,4 @@
-"""Coming to know every entry of directories, before anybody lists them."""
+"""Loads whole directories into the cache before an application lists them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from cfs.net.tasks import open_tasks
 
 PAGE_ENTRIES = 1024
 SMALL_ENTRIES = 128
-"""A directory that is only likely to be used next is listed if it has no more."""
+"""Maximum entries in a directory that is listed speculatively."""
 
 
 def worth_listing(inode: Inode) -> bool:
-    """Tell whether a directory is small and its entries are not known yet."""
+    """Return whether a directory is small and not yet fully cached."""
     return not inode.complete and inode.attr is not None and inode.attr.size <= SMALL_ENTRIES
 
 
@@ -34,16 +34,17 @@ class DirectoryReader:
         self._limits = limits
 
     async def list_small(self, inodes: Iterable[Inode], deadline: float) -> None:
-        """List those of some directories held for writing that are small, at once."""
+        """List the small directories among the delegated `inodes`, concurrently."""
         async with open_tasks() as nursery:
             for inode in inodes:
                 if worth_listing(inode):
                     nursery.start_soon(self.list, inode, deadline)
 
     async def list(self, inode: Inode, deadline: float, *, ahead: bool = False) -> None:
-        """Come to know every entry; of a large directory just which names there are.
+        """Cache all entries of a directory, or only a Bloom filter of them if it is large.
 
-        `ahead`: nobody has asked, so no other client is to give a lease back: EAGAIN.
+        `ahead` marks a speculative listing, which fails with EAGAIN rather than recall another
+        client's lease.
         """
         if inode.attr is not None and not inode.attr.size:
             inode.complete = True

@@ -1,9 +1,8 @@
-"""All that this client knows of an inode, in one place; the table of all inodes.
+"""The client's in-memory inode, and the inode table.
 
-An inode stays in the table as long as it has pins; of the others `cache` pushes out those that were
-not used for longest. What has to outlive it is kept elsewhere, within bounds: fences against late
-replies (`fences`), leases on their way back (`leases`, `session`), and losses that are to be told
-(`ownership`, `delegation`).
+An inode stays in the table while it is pinned; `cache` evicts the others in LRU order. State that
+must outlive an inode is kept elsewhere, with limits: fences against late replies (`fences`), leases
+being released (`leases`, `session`), and unreported losses (`ownership`, `delegation`).
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ if TYPE_CHECKING:
 
 _WRITE = int(Lease.WRITE)
 UNREAD_NS = -(1 << 63)
-"""The access time of what was not read here: before every time that can be set."""
+"""The local atime of an inode that this client has not read; below any settable time."""
 
 NO_PAUSE = -math.inf, 0.0
 XATTR_CACHED_MAX = 4096
-"""Longer values of extended attributes are asked for each time."""
+"""Longest extended attribute value that is cached."""
 
 Owner = tuple[bool, int]
-"""Flock or not, and the kernel's number."""
+"""A lock owner: whether it uses flock, and the kernel's owner id."""
 
 
 class Inode:
-    """What this client knows of an inode."""
+    """The client's cached state for one inode."""
 
     __slots__ = (
         "atime_ns", "attr", "barred", "changing", "coming", "complete", "entries", "epoch", "file",
@@ -57,88 +56,88 @@ class Inode:
         self.shard = shard_of(Ino(ino))
         self.attr: Attr | None = None
         self.atime_ns = UNREAD_NS
-        """When it was last read here, if later than `attr` says."""
+        """Time of the last local read, if later than the atime in `attr`."""
         self.modes = 0
-        """The leases held, as the shard has them on record: see `leases`."""
+        """The lease modes held, as recorded by the shard; see `leases`."""
         self.recall: trio.Event | None = None
-        """The leader wants them back; set when the answer goes out."""
+        """Present during a lease recall; set when the reply to the recall is sent."""
         self.epoch = 0
-        """New whenever what was learnt is dropped: the same value means one continuous lease."""
+        """Changes on every invalidation, so an unchanged value means one continuous lease."""
         self.pins = 0
-        """Reasons to keep it here: a state of its bytes, operations under way."""
+        """Reference count that prevents eviction, held by a `File` or in-flight operations."""
         self.file: File | None = None
-        """The state of its bytes while it is open, dirty, or leased for writing."""
+        """The file's data state while it is open, dirty or write-leased."""
         self.pending: Waiting | None = None
-        """The last operation in line that concerns it (`queue`): `attr` is newer than any reply."""
+        """The inode's last queued operation; while set, `attr` is newer than any reply."""
         self.newer: Attr | None = None
-        """The newest reply meanwhile: it counts when nothing is pending any more."""
+        """The newest attributes received while operations were queued; applied afterwards."""
         self.made = False
-        """It was made here, and its shard does not know it yet."""
+        """Whether the inode was created locally and does not exist in its shard yet."""
         self.changing = 0
-        """Own changes sent and not answered that may have changed it already: see `underway`."""
+        """Number of in-flight mutations that may already have changed the inode."""
         self.barred = 0
-        """Operations on their way beside which none on it may be put in line."""
+        """Number of in-flight operations that block queueing new operations on the inode."""
         self.coming: trio.Event | None = None
-        """What was asked for ahead is on its way; set when it is here, or will not be."""
+        """Present while a prefetch is in flight; set when it completes or fails."""
         self.locks: dict[Owner, Owned] | None = None
-        """What programs here have locked of it, by owner: see `lock_table`."""
+        """Locks that local applications hold on the file, by owner; see `lock_table`."""
         self.uses = 0
-        """Changes in a directory, locks on a file, since another client wanted it last."""
+        """Number of directory changes or file locks since the last lease contention."""
         self.pause = NO_PAUSE
-        """Until when it is left to others, and for how long that was meant: see `pauses`."""
+        """End time and length of the backoff after a lease recall; see `backoff`."""
         self.parent = 0
-        """A directory that led to it lately, if any: a hint."""
+        """A hint: the directory in which the inode was last looked up, or 0."""
         self.entries: dict[bytes, Name] = {}
         self.complete = False
         self.folded: NameFilter | None = None
-        """Names that were there, beside `entries`, where `complete`; none that is in line."""
+        """Bloom filter of a complete directory's evicted names; none has a queued operation."""
         self.listing: list[Name] | None = None
-        """The names that are there, in cookie order."""
+        """The directory's positive entries in cookie order."""
         self.taking: Turn | None = None
-        """Held by who takes a directory's delegation."""
+        """Held by the task that is acquiring the directory's delegation."""
         self.strides: dict[bool, Stride] | None = None
-        """How leases on its entries were taken, on directories (True) and others."""
+        """Lease-batching state for subdirectories (key True) and other entries (key False)."""
         self.row: tuple[int, ...] = ()
-        """The directories that were taken together with this one, in order."""
+        """The directories whose leases were acquired in one batch with this one, in order."""
         self.following: Following | None = None
         self.xattr_names: frozenset[bytes] | None = None
         self.xattrs: dict[bytes, bytes] = {}
 
     @property
     def writable(self) -> bool:
-        """Tell whether only this client may change it now (trust apart)."""
+        """Whether the WRITE lease is held and not being recalled; ignores session expiry."""
         return self.recall is None and self.modes & _WRITE != 0
 
     @property
     def linked(self) -> bool:
-        """Tell whether it is known to stay when it loses a name: a file that has others."""
+        """Whether the inode is known to be a file with more than one hard link."""
         return self.attr is not None and self.attr.nlink > 1 and not stat.S_ISDIR(self.attr.mode)
 
     def ask_ahead(self) -> None:
-        """Note that it is asked for before it is needed; `came` follows."""
+        """Mark a prefetch of this inode as in flight; `came` must follow."""
         self.pins += 1
         self.coming = trio.Event()
 
     def came(self) -> None:
-        """Note that the answer is here, or that there will be none."""
+        """Mark the prefetch as completed or failed, and wake its waiters."""
         assert self.coming is not None
         self.coming.set()
         self.coming = None
         self.pins -= 1
 
     async def arrived(self) -> bool:
-        """Wait for what is on its way instead of asking for it; False: nothing is."""
+        """Wait for an in-flight prefetch; return False if there is none."""
         if self.coming is None:
             return False
         await self.coming.wait()
         return True
 
     def decides(self, name: bytes) -> bool:
-        """Tell whether it says of a name that it is there, or is not (where `complete`)."""
+        """Return whether a complete directory's cache can decide if `name` exists."""
         return self.folded is None or name in self.entries or name not in self.folded
 
     def fold(self, name: bytes) -> None:
-        """Know of a name only that it may be there."""
+        """Move a directory entry from the cache into the Bloom filter."""
         if self.folded is None:
             self.folded = NameFilter()
         del self.entries[name]
@@ -146,9 +145,9 @@ class Inode:
         self.listing = None
 
     def relist(self, old: Name | None, new: Name) -> None:
-        """Bring `listing` up to date where that is cheap, else let it be sorted again.
+        """Update the sorted `listing` after an entry change if cheap, else invalidate it.
 
-        Who lists and removes in turn does not sort what is left after each removal.
+        Removals are applied in place, so alternating readdir and unlink does not sort repeatedly.
         """
         listing = self.listing
         if listing is None:
@@ -164,24 +163,24 @@ class Inode:
 
 
 class Owned:
-    """What one owner has locked of one file."""
+    """The locks that one owner holds on one file."""
 
     __slots__ = ("busy", "fhs", "ranges", "told", "unsure")
 
     def __init__(self) -> None:
         self.ranges: tuple[Range, ...] = ()
         self.told: tuple[Range, ...] = ()
-        """What the shard has on record, once all that is in line is applied."""
+        """The ranges that the shard will have on record once queued operations are applied."""
         self.fhs: set[int] = set()
-        """Open files through which it was locked, as far as they were named."""
+        """The handles through which the locks were taken, if the gateway supplied them."""
         self.busy = 0
-        """Requests under way."""
+        """Number of lock requests in flight."""
         self.unsure = False
-        """An interrupted lock was undone, unseen: unlock it all once more at the end."""
+        """Whether an interrupted lock's undo is unconfirmed; forces a full unlock on close."""
 
 
 class Stride:
-    """How the leases on entries of a directory were taken one after another."""
+    """The access pattern used to batch lease requests for a directory's entries."""
 
     __slots__ = ("ask", "guess", "last", "taken", "version")
 
@@ -189,41 +188,41 @@ class Stride:
         self.taken = taken
         self.last = first
         self.guess: Name | None = None
-        """What was to be next: gone or changed by the time another lease is asked for."""
+        """The predicted next entry; correct if removed or changed by the next lease request."""
         self.version = 0
-        """Of its attributes when its lease was taken."""
+        """The predicted entry's attribute version when its lease was acquired."""
         self.ask = False
-        """Ask the shard what follows, as what is known here did not tell."""
+        """Whether to fetch the next entries from the shard, as the cache predicted wrongly."""
 
 
 class Inodes(OrderedDict[int, Inode]):
-    """All inodes of one client, by number; those that were used last come last.
+    """A client's inodes by number, with the most recently used last.
 
-    `inodes[ino]` makes an inode that is not here, `inodes.get(ino)` does not.
+    `inodes[ino]` creates a missing inode; `inodes.get(ino)` does not.
     """
 
     shrink: Callable[[], None]
-    """Pushes out what is not in use; see `Cache`."""
+    """Evicts unused inodes; see `Cache`."""
 
     def __init__(self, count_max: int) -> None:
         super().__init__()
         self.count_max = count_max
-        """Beyond this something is pushed out; higher while too many are in use."""
+        """Inode count that triggers eviction; raised while too many inodes are pinned."""
         self.epochs = itertools.count(1)
 
     def file(self, ino: int) -> File | None:
-        """Give the state of a file's bytes, if it has one."""
+        """Return an inode's `File`, if it has one."""
         inode = self.get(ino)
         return None if inode is None else inode.file
 
     def recalled(self, ino: int) -> bool:
-        """Tell whether the leader wants the leases on an inode back: none is to be asked for."""
+        """Return whether an inode's lease is being recalled and must not be requested."""
         inode = self.get(ino)
         return inode is not None and inode.recall is not None
 
     def __missing__(self, ino: int) -> Inode:
         if len(self) >= self.count_max:
-            self.shrink()  # before: the new one must not go
+            self.shrink()  # evict first, so that the new inode survives
         inode = self[ino] = Inode(ino)
-        inode.epoch = next(self.epochs)  # not that of one pushed out before
+        inode.epoch = next(self.epochs)  # must differ from that of an evicted instance
         return inode

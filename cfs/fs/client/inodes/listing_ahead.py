@@ -1,9 +1,9 @@
-"""Directories that are likely to be listed next, asked for many at once.
+"""Prefetches the directories that are likely to be listed next.
 
-`find`, `du` and backups list one directory of another after the other, and waited for the shard
-each time. Many requests at once cost each a quarter. What comes is the cache's; nobody waits for it
-but who would ask for the same, and its failures are left for the reader to meet. Other clients give
-leases back for it only when a dozen directories were listed in a row.
+`find`, `du` and backup tools list sibling directories in sequence, which would cost one round trip
+each. Concurrent requests cost a quarter as much. Results go into the cache. Only a reader of the
+same directory waits for a prefetch, and prefetch errors are ignored. A prefetch recalls other
+clients' leases only after a dozen directories were listed in sequence.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from cfs.fs.client.inodes.walks import AHEAD_MIN, Walks
 
 
 class ListingAhead:
-    """Lists ahead of whoever opens one directory after the other."""
+    """Prefetches listings when sibling directories are opened in sequence."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -29,12 +29,12 @@ class ListingAhead:
         if inode is None or inode.attr is None or client.nursery is None:
             return
         names = self._walks.ahead(inode.attr.parent, ino)
-        sure = len(names) > AHEAD_MIN
+        confident = len(names) > AHEAD_MIN
         for name in names:
             other = client.inodes.get(name.ino)
             if other is not None and self._wanted(other):
                 other.ask_ahead()
-                client.nursery.start_soon(self._list, other, sure)
+                client.nursery.start_soon(self._list, other, confident)
 
     def _wanted(self, inode: Inode) -> bool:
         client = self._client
@@ -45,10 +45,10 @@ class ListingAhead:
             and client.cache.leased(inode)
         )
 
-    async def _list(self, inode: Inode, sure: bool) -> None:  # noqa: FBT001 - for the nursery
+    async def _list(self, inode: Inode, confident: bool) -> None:  # noqa: FBT001 - for the nursery
         try:
             await self._client.delegations.reader.list(
-                inode, self._client.deadline(), ahead=not sure
+                inode, self._client.deadline(), ahead=not confident
             )
         except CfsError:
             return

@@ -1,4 +1,4 @@
-"""An entry of a directory, as this client keeps it."""
+"""The client's cached directory entry."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ UNKNOWN_COOKIE = 0
 
 
 class Name(msgspec.Struct, frozen=True, gc=False):
-    """What a directory says of a name; `ino` 0: absent."""
+    """A cached directory entry; `ino` is 0 for a negative entry."""
 
     name: bytes
     ino: int

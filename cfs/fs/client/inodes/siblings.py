@@ -1,12 +1,12 @@
-"""Files that are likely to be read next: where their bytes are, and these, asked for many at once.
+"""Prefetches the layouts and data of the files that are likely to be read next.
 
-Whoever reads a directory's files in the order in which it lists them (`grep -r`, `cp -r`, `tar`)
-waits for the shard once a file, and then for storage nodes. Here the first that is read in a row
-has those after it asked for: 8, then twice as many up to 64, again when half of them are reached.
+A program that reads a directory's files in listing order (`grep -r`, `cp -r`, `tar`) would wait for
+the shard and then the storage nodes once per file. Instead, the first sequential read prefetches
+the next 8 files. The window doubles, up to 64, each time half of it is consumed.
 
-What comes is kept until its file is opened. It counts as long as the READ lease that came with it
-goes on and the file's data is of that version. Nobody waits for it but who would ask for the same,
-and its failures are left for the reader to meet.
+A prefetched layout is kept until its file is opened. It is valid while the READ lease granted with
+it lasts and the data version is unchanged. Only a reader of the same file waits for a prefetch, and
+prefetch errors are ignored.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from cfs.fs.client.inodes.name import Name
 from cfs.fs.client.inodes.walks import Walks
 
 LENGTH = 128 << 10
-"""What is wanted of each file from its start: the kernel's first read."""
+"""Bytes prefetched from the start of each file: the size of the kernel's first read."""
 KEPT_MAX = 256
-KEPT_BYTES_MAX = 4 << 20
-"""Inline bytes kept for files that are not open yet."""
+PREFETCHED_BYTES_MAX = 4 << 20
+"""Maximum prefetched inline data for files that are not open yet."""
 
 
-class _Kept(msgspec.Struct, frozen=True):
-    """What came for a file that is not open."""
+class _Prefetched(msgspec.Struct, frozen=True):
+    """The prefetched layout of a file that is not open."""
 
     epoch: int
     data_version: int
@@ -44,54 +44,59 @@ class _Kept(msgspec.Struct, frozen=True):
 
 
 class Siblings:
-    """Reads ahead of whoever reads one file of a directory after the other."""
+    """Prefetches files when a directory's files are read in sequence."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._walks = Walks(client.cache, directories=False)
-        self._kept: OrderedDict[int, _Kept] = OrderedDict()
+        self._prefetched: OrderedDict[int, _Prefetched] = OrderedDict()
         self._weight = 0
 
     def take(self, file: File) -> None:
-        """Give a new state what came for it."""
+        """Pass a prefetched layout to a newly created `File`."""
         if file.inode.parent:
-            self._give(file)
+            self._apply_prefetched(file)
             if file.tiles:
                 self.reading(file)
 
-    def _give(self, file: File) -> None:
-        kept = self._kept.pop(file.ino, None)
-        if kept is None:
+    def _apply_prefetched(self, file: File) -> None:
+        prefetched = self._prefetched.pop(file.ino, None)
+        if prefetched is None:
             return
-        self._weight -= kept.weight
+        self._weight -= prefetched.weight
         attr = self._client.cache.attr(file.ino)
-        if attr is None or kept.epoch != file.inode.epoch or file.unclean or self._busy(file.ino):
+        if (
+            attr is None
+            or prefetched.epoch != file.inode.epoch
+            or file.unclean
+            or self._busy(file.ino)
+        ):
             return
-        if attr.data_version == kept.data_version:
-            file.take_tiles(list(kept.extents), 0, kept.end, attr)
+        if attr.data_version == prefetched.data_version:
+            file.take_tiles(list(prefetched.extents), 0, prefetched.end, attr)
 
     def _busy(self, ino: int) -> bool:
         inode = self._client.inodes.get(ino)
         return inode is not None and (inode.recall is not None or inode.pending is not None)
 
     def reading(self, file: File) -> None:
-        """Note that a file is read from its start; ask for those after it if it is one in a row."""
+        """Record a read at offset 0, and prefetch the next files if access is sequential."""
         inode = file.inode
         linked = inode.attr is not None and inode.attr.nlink > 1
         names = self._walks.ahead(inode.parent, file.ino, linked=linked)
         if names:
             self._begin(names, inode.parent, inode.shard)
 
-    # --- asking
+    # --- fetching
 
     def _begin(self, names: list[Name], parent: int, shard: int) -> None:
         client = self._client
-        asked: list[int] = []
-        known: list[Extent] = []
+        inos: list[int] = []
+        cached: list[Extent] = []
         for name in names:
             if not stat.S_ISREG(name.kind) or shard_of(Ino(name.ino)) != shard:
                 continue
-            if name.ino in self._kept or self._busy(name.ino):
+            if name.ino in self._prefetched or self._busy(name.ino):
                 continue
             inode = client.inodes.get(name.ino)
             file = None if inode is None else inode.file
@@ -100,34 +105,32 @@ class Siblings:
             if file is not None and file.unclean:
                 continue
             if file is not None and file.tiles_epoch == file.inode.epoch:
-                known.extend(file.tiles)
+                cached.extend(file.tiles)
                 continue
             if inode is None or inode.attr is None or inode.attr.size:
-                asked.append(name.ino)
-                client.inodes[name.ino].ask_ahead()  # at once: it may have another name here
-        if asked or known:
+                inos.append(name.ino)
+                client.inodes[name.ino].ask_ahead()  # now, so that other hard links are skipped
+        if inos or cached:
             assert client.nursery is not None
-            client.nursery.start_soon(self._fetch, parent, shard, asked, known)
+            client.nursery.start_soon(self._fetch, parent, shard, inos, cached)
 
-    async def _fetch(
-        self, parent: int, shard: int, asked: list[int], extents: list[Extent]
-    ) -> None:
+    async def _fetch(self, parent: int, shard: int, inos: list[int], extents: list[Extent]) -> None:
         try:
-            if asked:
-                extents = extents + await self._ask(parent, shard, asked)
+            if inos:
+                extents = extents + await self._fetch_layouts(parent, shard, inos)
         except CfsError:
             return
         finally:
-            for ino in asked:
+            for ino in inos:
                 self._client.inodes[ino].came()
         await self._client.fetches.prefetch([e for e in extents if e.offset < LENGTH])
 
-    async def _ask(self, parent: int, shard: int, asked: list[int]) -> list[Extent]:
+    async def _fetch_layouts(self, parent: int, shard: int, inos: list[int]) -> list[Extent]:
         client = self._client
         extents: list[Extent] = []
         with client.fences.request() as token:
             request = Layouts(
-                shard=shard, session=client.session.id, inos=tuple(asked), length=LENGTH
+                shard=shard, session=client.session.id, inos=tuple(inos), length=LENGTH
             )
             reply: LayoutsReply = await client.session.read(
                 shard, "meta.layouts", request, deadline=client.deadline()
@@ -137,7 +140,7 @@ class Siblings:
                 inode = client.cache.learn_attr(layout.attr, layout.lease & Lease.READ, token)
                 if inode is None or not client.cache.leased(inode) or self._busy(ino):
                     continue
-                inode.parent = parent  # what is known already is not looked up
+                inode.parent = parent  # no lookup will set this for a cached inode
                 file = inode.file
                 end = min(layout.end, layout.attr.size)
                 if file is None:
@@ -149,9 +152,11 @@ class Siblings:
 
     def _keep(self, ino: int, epoch: int, layout: meta.LayoutReply, end: int) -> None:
         weight = sum(len(extent.inline) for extent in layout.extents)
-        old = self._kept.pop(ino, None)
+        old = self._prefetched.pop(ino, None)
         self._weight += weight - (old.weight if old is not None else 0)
-        self._kept[ino] = _Kept(epoch, layout.attr.data_version, layout.extents, end, weight)
-        while len(self._kept) > KEPT_MAX or self._weight > KEPT_BYTES_MAX:
-            _, oldest = self._kept.popitem(last=False)
+        self._prefetched[ino] = _Prefetched(
+            epoch, layout.attr.data_version, layout.extents, end, weight
+        )
+        while len(self._prefetched) > KEPT_MAX or self._weight > PREFETCHED_BYTES_MAX:
+            _, oldest = self._prefetched.popitem(last=False)
             self._weight -= oldest.weight

@@ -1,4 +1,4 @@
-"""Whoever goes through a directory entry by entry: how far they are, and what to have ready."""
+"""Detects sequential traversal of a directory and chooses the entries to prefetch."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from cfs.fs.client.inodes.name import Name
 
 AHEAD_MIN = 8
 AHEAD_MAX = 64
-"""Entries given at once: as many as were gone through make it twice as many, up to this."""
+"""Maximum prefetch window in entries; the window doubles up to this size."""
 SKIPPED_MAX = 8
-"""Who leaves out so many entries still goes in order."""
+"""Largest step between accessed entries that still counts as sequential."""
 DIRECTORIES_MAX = 16
 ENTRIES_MAX = 8_192
-"""Of larger directories the order is not worked out."""
+"""Traversals are not tracked in directories with more entries than this."""
 
 
 class _Walk(msgspec.Struct):
-    """How far somebody is in a directory."""
+    """The position and prefetch window of one directory traversal."""
 
     listing: list[Name]
     names: list[Name]
@@ -32,9 +32,9 @@ class _Walk(msgspec.Struct):
 
 
 class Walks:
-    """The latest of them, in the order in which directories are listed.
+    """Tracks the most recent traversals of directories in listing order.
 
-    Either through the directories in a directory, or through everything else.
+    An instance tracks either subdirectories or all other entries.
     """
 
     def __init__(self, cache: Cache, *, directories: bool) -> None:
@@ -44,21 +44,26 @@ class Walks:
         self._walks: OrderedDict[int, _Walk] = OrderedDict()
 
     def ahead(self, parent: int, ino: int, *, linked: bool = False) -> list[Name]:
-        """Note that an entry is used; give those after it to ask for if it is one in a row.
+        """Record an access to an entry; return the entries to prefetch if it is sequential.
 
-        `linked`: it may have another name here.
+        `linked` means that the inode may have another hard link in the same directory.
         """
         walk = self._walk(parent)
-        place = walk.places.get(ino) if walk is not None else None
-        if walk is None or place is None or place == walk.last or (linked and place < walk.last):
+        position = walk.places.get(ino) if walk is not None else None
+        if (
+            walk is None
+            or position is None
+            or position == walk.last
+            or (linked and position < walk.last)
+        ):
             return []
-        in_row = walk.last < place <= walk.last + SKIPPED_MAX
-        walk.last = place
-        if not in_row:
-            walk.window, walk.reached = 0, place + 1
+        sequential = walk.last < position <= walk.last + SKIPPED_MAX
+        walk.last = position
+        if not sequential:
+            walk.window, walk.reached = 0, position + 1
             return []
-        walk.reached = max(walk.reached, place + 1)
-        if walk.reached - place - 1 > walk.window // 2:
+        walk.reached = max(walk.reached, position + 1)
+        if walk.reached - position - 1 > walk.window // 2:
             return []
         walk.window = min(max(AHEAD_MIN, 2 * walk.window), AHEAD_MAX)
         names = walk.names[walk.reached : walk.reached + walk.window]
@@ -66,7 +71,7 @@ class Walks:
         return names
 
     def _walk(self, parent: int) -> _Walk | None:
-        """Give how far somebody is in a directory whose order is known."""
+        """Return the traversal state of a directory whose listing is cached."""
         inode = self._inodes.get(parent) if parent else None
         if inode is None or not inode.complete or len(inode.entries) > ENTRIES_MAX:
             return None
@@ -77,8 +82,8 @@ class Walks:
         if walk is None or walk.listing is not listing:
             names = [n for n in listing if (n.kind == stat.S_IFDIR) == self._directories]
             places: dict[int, int] = {}
-            for place, name in enumerate(names):
-                places.setdefault(name.ino, place)
+            for position, name in enumerate(names):
+                places.setdefault(name.ino, position)
             walk = self._walks[parent] = _Walk(listing, names, places)
             if len(self._walks) > DIRECTORIES_MAX:
                 self._walks.popitem(last=False)

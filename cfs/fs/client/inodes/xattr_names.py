@@ -1,11 +1,11 @@
-"""Which extended attributes inodes have, learnt for many at once.
+"""Caches the names of extended attributes, for many inodes per request.
 
-`ls -l`, `cp -a` and backups ask for them file by file, and hardly any file has one. So a shard that
-is asked for the names of one says too how far around it, by inode number, no other has any: files
-made one after the other have numbers in a row. That counts here for inodes held under a READ lease
-since before the question.
+`ls -l`, `cp -a` and backup tools list xattrs file by file, and few files have any. So the shard's
+reply also gives the surrounding range of inode numbers that have none; files created in sequence
+have consecutive numbers. The client applies that range to inodes whose READ lease predates the
+request.
 
-Access lists are not among them: they come with the attributes, and are shown as extended ones.
+ACLs are not stored as xattrs. They are part of the attributes and are only presented as xattrs.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.shards.session import Session
 
 REACH = 512
-"""Inode numbers looked at on each side: a tenth of the time that asking takes."""
+"""Inode numbers checked on each side of the requested one; a tenth of a request's cost."""
 
 
 class XattrNames:
-    """Gives the names, from the cache where a lease covers them."""
+    """Lists xattr names, from the cache if a lease covers them."""
 
     def __init__(self, session: Session, fences: Fences, cache: Cache) -> None:
         self._session = session
@@ -35,30 +35,30 @@ class XattrNames:
         self._inodes = cache.inodes
 
     async def of(self, ino: int, deadline: float) -> frozenset[bytes]:
-        """Give the names of all extended attributes of an inode. Raises ENOENT."""
+        """Return the names of all extended attributes of an inode. Raises ENOENT."""
         inode = self._inodes[ino]
         if inode.xattr_names is not None and self._cache.leased(inode):
             return inode.xattr_names
-        beside = self._unknown_beside(inode)
+        nearby = self._uncached_nearby(inode)
         with self._fences.request() as token:
             request = meta.ListXattr(shard=inode.shard, session=self._session.id, ino=ino)
             reply: meta.XattrReply = await self._session.read(
                 inode.shard, "meta.listxattr", request, deadline=deadline
             )
             names = frozenset(reply.names)
-            self._learn(inode, names, token)
+            self._store(inode, names, token)
             first, last = reply.bare
-            for other in beside:
+            for other in nearby:
                 if first <= other.ino <= last and other.xattr_names is None:
-                    self._learn(other, frozenset(), token)
+                    self._store(other, frozenset(), token)
         return names
 
-    def _learn(self, inode: Inode, names: frozenset[bytes], token: int) -> None:
+    def _store(self, inode: Inode, names: frozenset[bytes], token: int) -> None:
         if self._cache.leased(inode) and self._fences.passes(token, inode.ino):
             inode.xattr_names = names
 
-    def _unknown_beside(self, inode: Inode) -> list[Inode]:
-        """Give those with numbers near one that are leased, and whose names are not known."""
+    def _uncached_nearby(self, inode: Inode) -> list[Inode]:
+        """Return leased inodes with nearby numbers whose xattr names are not cached."""
         numbers = range(inode.ino - REACH, inode.ino + REACH + 1)
         near = (other for other in map(self._inodes.get, numbers) if other is not None)
         return [
@@ -72,7 +72,7 @@ class XattrNames:
 
 
 def access_list(attr: Attr, name: bytes) -> bytes:
-    """Give an access list as an extended attribute shows it. Raises ENODATA."""
+    """Return an ACL in its xattr encoding. Raises ENODATA."""
     value = lists.shown(name, attr.mode, attr.acl, attr.default_acl)
     if value is None:
         raise FsError(errno.ENODATA)
@@ -80,15 +80,15 @@ def access_list(attr: Attr, name: bytes) -> bytes:
 
 
 def access_list_kept(attr: Attr, name: bytes) -> bytes:
-    """Give what is kept of an access list beside the mode. Raises ENODATA."""
-    kept = attr.acl if name == lists.ACCESS else attr.default_acl
-    if not kept:
+    """Return the part of an ACL that is stored in addition to the mode. Raises ENODATA."""
+    stored = attr.acl if name == lists.ACCESS else attr.default_acl
+    if not stored:
         raise FsError(errno.ENODATA)
-    return kept
+    return stored
 
 
 def xattrs_shown(attr: Attr, names: frozenset[bytes], caller: Caller | None) -> frozenset[bytes]:
-    """Give the names a caller is told: access lists too, what is for root only to root."""
+    """Return the xattr names visible to a caller: ACLs included, `trusted.*` only for root."""
     if attr.acl:
         names |= {lists.ACCESS}
     if attr.default_acl:

@@ -1,13 +1,15 @@
-"""Delegations: the directories, and other inodes, that this client alone may change for now.
+"""Delegations: directories and other inodes that only this client may currently change.
 
-A delegation is the WRITE lease on a directory: it comes with a directory made here, and is taken
-when a client changes a directory for the second time that it has a READ lease on. A directory that
-was recalled is left alone for a while, longer each time, so that two clients at work in one do not
-take it from each other all the time. Entries are changed here only while all of them are known
-(`complete`): a directory taken is listed first, unless that would cost more than its use so far; of
-a large one only a filter of its names is kept (`Inode.folded`).
+A delegation is the WRITE lease on a directory. It is granted with a directory that this client
+creates, and requested on the second change to a directory held under a READ lease. After a recall
+the client backs off exponentially, so that two clients working in one directory do not keep taking
+it from each other.
 
-Inode numbers for what is made here are reserved in the shard by the thousand.
+Entries are changed locally only while the directory is `complete` in the cache. A newly delegated
+directory is therefore listed first, unless that would cost more than its use so far justifies. For
+a large directory only a Bloom filter of its names is kept (`Inode.folded`).
+
+Inode numbers for local creates are reserved from the shard about a thousand at a time.
 """
 
 from __future__ import annotations
@@ -38,20 +40,20 @@ from cfs.fs.client.shards.session import Session
 _LOG = structlog.get_logger()
 
 FAILED_MAX = 65_536
-"""Directories whose losses are remembered."""
-ENTRIES_A_USE = 128
-"""A directory too large to be listed at once is when it has been changed this much."""
+"""Maximum number of directories with an unreported error."""
+ENTRIES_PER_USE = 128
+"""A large directory is listed and delegated after one change per this many entries."""
 
 
 class Delegations:
-    """Which inodes may be changed here, and what is to be known of them for that."""
+    """Acquires and tracks the delegations that allow operations to be applied locally."""
 
     def __init__(
         self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
         ownership: Ownership, limits: Limits, tell_kernel: Callable[[int], None],
     ) -> None:  # fmt: skip
         self.failed: dict[int, FsError] = {}
-        """By directory, a loss with the session, which the next operation there reports."""
+        """By directory, a loss caused by session expiry; the next operation there reports it."""
         self.unsynced: dict[int, FsError] = {}
         """By directory, a single refused operation, which only the next fsync reports."""
         self._session = session
@@ -61,8 +63,8 @@ class Delegations:
         self._inodes = cache.inodes
         self._ownership = ownership
         self._limits = limits
-        self._tell_kernel = tell_kernel
-        self._kept: OrderedDict[int, None] = OrderedDict()
+        self._invalidate_kernel = tell_kernel
+        self._retained: OrderedDict[int, None] = OrderedDict()
         self.reader = DirectoryReader(session, fences, cache, limits)
         self.entries = EntryLeases(
             session=session, fences=fences, cache=cache, ownership=ownership, reader=self.reader,
@@ -73,57 +75,57 @@ class Delegations:
 
     @property
     def wanted(self) -> bool:
-        """Tell whether this client takes leases to work ahead under."""
+        """Whether delegations are enabled for this client."""
         return self._limits.delegate
 
-    # --- what is held
+    # --- held delegations
 
     def mine(self, ino: int) -> Inode | None:
-        """Give an inode that only this client may change now (trust apart)."""
+        """Return the inode if this client holds its WRITE lease; ignores session expiry."""
         inode = self._cache.use(ino)
         if inode is None or not inode.writable or inode.attr is None:
             return None
         return inode
 
     def here(self, ino: int) -> Inode | None:
-        """Give a directory whose entries may be changed here (trust apart)."""
+        """Return the directory if its entries may be changed locally; ignores session expiry."""
         inode = self.mine(ino)
         if inode is None or not inode.complete or inode.attr is None or not inode.attr.nlink:
             return None
         return inode
 
     def keep(self, ino: int) -> None:
-        """Note a WRITE lease on what is not a file; the oldest are given back beyond a bound."""
-        self._kept[ino] = None
-        if len(self._kept) <= self._limits.delegated:
+        """Track a WRITE lease on a non-regular inode, releasing the oldest above the limit."""
+        self._retained[ino] = None
+        if len(self._retained) <= self._limits.delegated:
             return
-        for old in list(self._kept)[: self._limits.delegated // 8]:
+        for old in list(self._retained)[: self._limits.delegated // 8]:
             inode = self._inodes.get(old)
             if inode is not None and inode.pins:
                 continue
-            del self._kept[old]
+            del self._retained[old]
             if inode is not None and inode.modes & Lease.WRITE:
                 self._leases.release(old)
                 self._cache.forget(old)
-                self._tell_kernel(old)
+                self._invalidate_kernel(old)
 
     def recalled(self, ino: int) -> None:
-        """Note that somebody else looked into a directory delegated to this client."""
+        """Start the backoff for a directory whose delegation was recalled."""
         begin_pause(self._inodes[ino], self._limits)
-        self._kept.pop(ino, None)
+        self._retained.pop(ino, None)
 
     def made(self, ino: int) -> None:
-        """Note a directory that this client made without getting a lease on it."""
+        """Record a directory that this client created without receiving a lease on it."""
         self._inodes[ino].uses = 1
 
-    # --- taking
+    # --- acquiring
 
     async def directory(self, ino: int, deadline: float) -> Inode | None:
-        """Give `here(ino)`, taking the delegation first where that pays."""
+        """Return a locally changeable directory, acquiring its delegation if worthwhile."""
         inode = self.here(ino)
         return inode if inode is not None else await self._take(ino, deadline)
 
-    def _worth(self, ino: int) -> Inode | None:
+    def _candidate(self, ino: int) -> Inode | None:
         inode = self._inodes.get(ino)
         if (
             not self._limits.delegate
@@ -138,13 +140,13 @@ class Delegations:
             return None
         uses = inode.uses = inode.uses + 1
         if not inode.modes & Lease.WRITE and not inode.complete and uses < 2:
-            return None  # who has listed it will most likely do more there
+            return None  # only a directory that was listed is delegated on its first change
         if not inode.complete and inode.attr.size > self._limits.delegate_entries:
-            return inode if inode.attr.size < uses * ENTRIES_A_USE else None
+            return inode if inode.attr.size < uses * ENTRIES_PER_USE else None
         return inode
 
     async def _take(self, ino: int, deadline: float) -> Inode | None:
-        inode = self._worth(ino)
+        inode = self._candidate(ino)
         if inode is None:
             return None
         if inode.taking is None:
@@ -173,7 +175,7 @@ class Delegations:
     # --- inode numbers
 
     def take_number(self, shard: int) -> int:
-        """Give a number for a new inode; 0: `reserve` first."""
+        """Return a reserved inode number, or 0 if `reserve` must be called first."""
         first, stop = self._numbers.get(shard, (0, 0))
         if first >= stop:
             return 0
@@ -193,10 +195,10 @@ class Delegations:
             assert shard_of(Ino(result.ino)) == shard
             self._numbers[shard] = result.ino, result.ino + count
 
-    # --- the queue's keeper
+    # --- callbacks from the queue
 
     def answered(self, inode: Inode, attr: Attr) -> None:
-        """See `Keeper.answered`."""
+        """Cache an inode's attributes after its last queued operation has completed."""
         newer, inode.newer = inode.newer, None
         if not inode.modes:
             return
@@ -207,16 +209,16 @@ class Delegations:
         if file is not None:
             file.changed(attr)
             file.base_version = attr.data_version
-            if file.flushing is None or not file.in_line:  # else `committed` has yet to look at it
+            if file.flushing is None or not file.in_line:  # else `committed` needs the old size
                 file.base_size = attr.size
         if not attr.nlink and (file is None or not (file.opens or file.dirty)):
             self._cache.forget(ino)
-            self._kept.pop(ino, None)
+            self._retained.pop(ino, None)
             if file is not None:
                 self._ownership.settle(file)
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
-        """See `Keeper.lost`."""
+        """Invalidate an inode after a queued operation failed, and record the error."""
         self._ownership.losses.add(ino)
         inode = self._inodes[ino]
         inode.newer = None
@@ -231,4 +233,4 @@ class Delegations:
         if inode.modes & Lease.WRITE:
             self._leases.release(ino)
         self._cache.forget(ino)
-        self._tell_kernel(ino)
+        self._invalidate_kernel(ino)

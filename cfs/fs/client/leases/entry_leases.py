@@ -1,9 +1,10 @@
-"""The WRITE leases on what lies in a directory, taken in the order in which it goes.
+"""Acquires WRITE leases on directory entries in batches, in predicted access order.
 
-Whoever removes a tree does not ask for every file: with the lease on one entry those are taken that
-will follow it, the more the longer that went well. Directories follow directories; files follow
-files, in the next of the directories taken together too. What follows is guessed from the names
-known here; where that is wrong, or the directory too large to be known, the shard is asked.
+Removing a tree should not cost one request per file. The request for one entry's lease also covers
+the entries predicted to follow, and the batch grows while predictions hold. Directories are batched
+with directories and files with files, continuing into the next directory of the same batch.
+Predictions use the cached entries; if they fail, or the directory is too large to cache, the next
+entries are fetched from the shard.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from cfs.fs.client.shards.session import Session
 
 _LOG = structlog.get_logger()
 
-TOGETHER_MAX = 256
-"""Leases taken at once."""
-ROW_MAX = 64
-"""Directories among them: each is listed too, most likely."""
-WRONG = 4
-"""After a wrong guess of what comes next, so many are taken one by one."""
-KNOWN_MAX = 8_192
-"""In larger directories no inode's name is looked for."""
+BATCH_MAX = 256
+"""Maximum leases acquired in one request."""
+DIRECTORY_BATCH_MAX = 64
+"""Maximum directory leases per request; lower because most are also listed."""
+MISPREDICTION_PENALTY = 4
+"""Number of leases acquired individually after a misprediction."""
+SEARCH_ENTRIES_MAX = 8_192
+"""Largest directory, in entries, that is searched for an inode's name."""
 
 
 class EntryLeases:
-    """Takes leases on entries; `mine` and `keep` are those of `Delegations`."""
+    """Acquires leases on directory entries in batches, on behalf of `Delegations`."""
 
     def __init__(
         self, *, session: Session, fences: Fences, cache: Cache, ownership: Ownership,
@@ -52,103 +53,111 @@ class EntryLeases:
         self._fences = fences
         self._ownership = ownership
         self._reader = reader
-        self._mine = mine
+        self._owned = mine
         self._keep = keep
-        self._lately = 0
-        """How well that went in the last one: in the next it begins so."""
+        self._last_streak = 0
+        """The prediction streak of the previous directory, with which the next one starts."""
 
-    async def take(self, parent: int, there: Name, deadline: float) -> bool:
-        """Take the WRITE lease on an entry of a known directory, and on those that follow.
+    async def take(self, parent: int, entry: Name, deadline: float) -> bool:
+        """Acquire the WRITE leases on a directory entry and its predicted successors.
 
-        False: it was not asked for. What follows is in the directory's shard, so it must be too.
+        Returns False if no request was made. The successors are in the directory's shard, so the
+        entry must be too.
         """
-        if self._mine(there.ino) is not None or shard_of(Ino(there.ino)) != shard_of(Ino(parent)):
+        if self._owned(entry.ino) is not None or shard_of(Ino(entry.ino)) != shard_of(Ino(parent)):
             return False
-        inode = self._inodes[there.ino]
+        inode = self._inodes[entry.ino]
         if inode.recall is not None:
             return False
         directory = self._inodes[parent]
         if directory.strides is None:
             directory.strides = {}
-        kind = there.kind == stat.S_IFDIR
+        kind = entry.kind == stat.S_IFDIR
         stride = directory.strides.get(kind)
         if stride is None:
-            stride = directory.strides[kind] = Stride(there, max(0, self._lately))
+            stride = directory.strides[kind] = Stride(entry, max(0, self._last_streak))
         try:
-            more = await self._next(parent, stride, there, deadline)
+            more = await self._predict(parent, stride, entry, deadline)
             await self._ownership.taken_back(inode, deadline)
             with self._fences.request() as token:
                 _, result = await self._session.mutate(
                     inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
                 )
                 for attr in result.attrs:
-                    self._taken(attr, token)
+                    self._granted(attr, token)
                     if stride.guess is not None and stride.guess.ino == attr.ino:
                         stride.version = attr.version
-            if there.kind == stat.S_IFDIR and more:
-                row = there.ino, *more
+            if entry.kind == stat.S_IFDIR and more:
+                row = entry.ino, *more
                 for ino in row:
                     self._inodes[ino].row = row
                 await self._reader.list_small(self._held(more), deadline)
         except CfsError as error:
-            _LOG.debug("lease_not_taken", ino=there.ino, error=str(error))
+            _LOG.debug("lease_not_taken", ino=entry.ino, error=str(error))
         return True
 
     async def take_known(self, ino: int, deadline: float) -> bool:
-        """Do as `take` with an inode, if its name is known here (`chmod -R`)."""
-        there = self._inodes.get(ino)
-        if there is None:
+        """Acquire a batch of leases starting at an inode whose entry is cached (`chmod -R`)."""
+        inode = self._inodes.get(ino)
+        if inode is None:
             return False
-        parent = self._inodes.get(_parent(there))
-        if parent is None or len(parent.entries) > KNOWN_MAX or self._mine(ino) is not None:
+        parent = self._inodes.get(_parent(inode))
+        if (
+            parent is None
+            or len(parent.entries) > SEARCH_ENTRIES_MAX
+            or self._owned(ino) is not None
+        ):
             return False
         name = next((n for n in self._cache.present(parent.ino) if n.ino == ino), None)
         return name is not None and await self.take(parent.ino, name, deadline)
 
     def _held(self, directories: Iterable[int]) -> list[Inode]:
-        return [inode for inode in map(self._mine, directories) if inode is not None]
+        return [inode for inode in map(self._owned, directories) if inode is not None]
 
-    def _beyond(self, directory: Inode) -> list[Inode]:
-        """Give the directories that follow one, as far as they were taken together."""
+    def _later_in_batch(self, directory: Inode) -> list[Inode]:
+        """Return the directories after `directory` in its lease batch that are still held."""
         row = directory.row
         return self._held(row[row.index(directory.ino) + 1 :] if row else ())
 
-    async def _next(
-        self, parent: int, stride: Stride, there: Name, deadline: float
+    async def _predict(
+        self, parent: int, stride: Stride, entry: Name, deadline: float
     ) -> tuple[int, ...]:
-        """Guess which entries come next; where the last guess was wrong, in another way."""
+        """Predict the next entries, changing strategy after a misprediction."""
         inode = self._inodes[parent]
-        if self._left_out(stride, inode):
-            stride.taken, stride.ask = -WRONG, not stride.ask and inode.folded is not None
+        if self._mispredicted(stride, inode):
+            stride.taken, stride.ask = (
+                -MISPREDICTION_PENALTY,
+                not stride.ask and inode.folded is not None,
+            )
             inode.following = None
-        last, stride.last, stride.guess = stride.last, there, None
-        most = ROW_MAX if there.kind == stat.S_IFDIR else TOGETHER_MAX
-        count = min(most, 4 ** max(0, stride.taken)) - 1
+        last, stride.last, stride.guess = stride.last, entry, None
+        batch_max = DIRECTORY_BATCH_MAX if entry.kind == stat.S_IFDIR else BATCH_MAX
+        count = min(batch_max, 4 ** max(0, stride.taken)) - 1
         stride.taken += 1
-        self._lately = stride.taken
+        self._last_streak = stride.taken
         if count <= 0:
             return ()
         if inode.following is None or inode.following.worn:
             if stride.ask:
-                inode.following = Following(await self._names_after(inode, there, deadline))
+                inode.following = Following(await self._names_after(inode, entry, deadline))
             else:
                 inode.following = Following(self._cache.present(parent), len(inode.entries))
-        candidates = inode.following.after(last, there, 2 * count)
-        found = self._takable(inode, candidates, there)[:count]
-        if found:
-            stride.guess, stride.last = found[0], found[-1]
+        candidates = inode.following.after(last, entry, 2 * count)
+        selected = self._batchable(inode, candidates, entry)[:count]
+        if selected:
+            stride.guess, stride.last = selected[0], selected[-1]
         else:
             inode.following.missed()
-        for directory in self._beyond(inode):
-            if len(found) >= count:
+        for directory in self._later_in_batch(inode):
+            if len(selected) >= count:
                 break
-            found += self._takable(directory, self._cache.present(directory.ino), there)
-        return tuple(dict.fromkeys(name.ino for name in found[:count]))
+            selected += self._batchable(directory, self._cache.present(directory.ino), entry)
+        return tuple(dict.fromkeys(name.ino for name in selected[:count]))
 
-    def _left_out(self, stride: Stride, parent: Inode) -> bool:
-        """Tell whether what was to be next is there, and as it was."""
+    def _mispredicted(self, stride: Stride, parent: Inode) -> bool:
+        """Return whether the predicted entry is still untouched, so the prediction was wrong."""
         guess = stride.guess
-        inode = self._mine(guess.ino) if guess is not None else None
+        inode = self._owned(guess.ino) if guess is not None else None
         if (
             guess is None
             or inode is None
@@ -159,11 +168,11 @@ class EntryLeases:
         file = inode.file
         if file is not None and file.unclean:
             return False
-        there = parent.entries.get(guess.name)
-        return there is not None and there.ino == guess.ino
+        entry = parent.entries.get(guess.name)
+        return entry is not None and entry.ino == guess.ino
 
     async def _names_after(self, inode: Inode, there: Name, deadline: float) -> list[Name]:
-        """Ask for the names that a listing has after one: of a large directory few are known."""
+        """Fetch the entries that follow `there`; few of a large directory's entries are cached."""
         with self._fences.request() as token:
             request = meta.ReadDir(
                 shard=inode.shard, session=self._session.id, ino=inode.ino,
@@ -176,29 +185,29 @@ class EntryLeases:
                 self._cache.learn_entry(inode.ino, entry, reply.at, token)
         return [Name(e.name, e.ino, e.kind, e.cookie, reply.at) for e in reply.entries]
 
-    def _takable(self, parent: Inode, names: Iterable[Name], like: Name) -> list[Name]:
-        """Choose the entries whose leases can be taken with that of one: all directories, or none.
+    def _batchable(self, parent: Inode, names: Iterable[Name], like: Name) -> list[Name]:
+        """Select the entries that can share a lease batch with `like`.
 
-        `names` are those of some time ago.
+        A batch holds only directories or no directories. `names` may be stale.
         """
         directories = like.kind == stat.S_IFDIR
-        found: list[Name] = []
+        selected: list[Name] = []
         for name in names:
             ino = name.ino
-            still = parent.entries.get(name.name)
+            current = parent.entries.get(name.name)
             if (
-                still is not None
-                and still.ino == ino
+                current is not None
+                and current.ino == ino
                 and (name.kind == stat.S_IFDIR) == directories
                 and shard_of(Ino(ino)) == parent.shard
                 and not self._inodes.recalled(ino)
                 and self._inodes.file(ino) is None
-                and self._mine(ino) is None
+                and self._owned(ino) is None
             ):
-                found.append(name)
-        return found
+                selected.append(name)
+        return selected
 
-    def _taken(self, attr: Attr, token: int) -> None:
+    def _granted(self, attr: Attr, token: int) -> None:
         if not stat.S_ISREG(attr.mode):
             if self._cache.learn_attr(attr, Lease.WRITE, token) is not None:
                 self._keep(attr.ino)
@@ -209,6 +218,6 @@ class EntryLeases:
 
 
 def _parent(inode: Inode) -> int:
-    """Give the directory that an inode is in, if that is known."""
+    """Return an inode's parent directory, or 0 if it is unknown."""
     attr = inode.attr
     return attr.parent if attr is not None and stat.S_ISDIR(attr.mode) else inode.parent

@@ -1,11 +1,11 @@
-"""Which replies may still fill a cache.
+"""Fences keep replies that raced with a lease loss out of the cache.
 
-A request takes a token when it is made; tokens rise. When a lease on an inode goes (recall, drop)
-the inode's fence is raised to the newest token; when a shard's session is opened again, the
-shard's. A reply whose token is not above both fences speaks of a lease that is gone: its answer is
-true for its caller, but must not be kept.
+Each request takes a token from an increasing counter. When an inode's lease is recalled or dropped,
+the inode's fence is raised to the newest token. When a shard's session is reopened, the shard's
+fence is raised. A reply whose token is not above both fences refers to a lost lease: it is valid
+for its caller but must not be cached.
 
-Fences of inodes are forgotten as soon as no request that they could concern is on its way.
+An inode's fence is discarded once no request that it could affect is in flight.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from cfs.core.ids import Ino, shard_of
 
 
 class Fences:
-    """Tokens and fences of one client."""
+    """Request tokens and the fences that keep stale replies out of one client's cache."""
 
-    __slots__ = ("_dropping", "_flying", "_inos", "_shards", "_token")
+    __slots__ = ("_dropping", "_in_flight", "_inos", "_shards", "_token")
 
     def __init__(self) -> None:
         self._token = 0
-        self._flying: dict[int, None] = {}
+        self._in_flight: dict[int, None] = {}
         self._inos: dict[int, int] = {}
         self._shards: dict[int, int] = {}
         self._dropping: set[int] = set()
@@ -31,12 +31,12 @@ class Fences:
     def begin(self) -> int:
         """Take a token for a request that is about to be sent."""
         self._token = token = self._token + 1
-        self._flying[token] = None
+        self._in_flight[token] = None
         return token
 
     @contextlib.contextmanager
     def request(self) -> Iterator[int]:
-        """Hold a token while a request is on its way and its reply is taken in."""
+        """Hold a token while a request is in flight and its reply is processed."""
         token = self.begin()
         try:
             yield token
@@ -44,35 +44,35 @@ class Fences:
             self.end(token)
 
     def end(self, token: int) -> None:
-        """Say that the answer to `token` was used or will not be."""
-        del self._flying[token]
+        """Release a token once its reply has been processed or abandoned."""
+        del self._in_flight[token]
         if self._inos:
-            if not self._flying:
+            if not self._in_flight:
                 self._inos.clear()
             elif len(self._inos) > 4096:
-                oldest = next(iter(self._flying))
+                oldest = next(iter(self._in_flight))
                 self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
 
     def close_ino(self, ino: int) -> None:
-        """Refuse replies about `ino` to every request made until now."""
-        if self._flying:
+        """Prevent caching of replies about `ino` to all requests made so far."""
+        if self._in_flight:
             self._inos[ino] = self._token
 
     def hold_ino(self, ino: int) -> None:
-        """Refuse replies about `ino` until `release_ino`: giving it back is on its way."""
+        """Prevent caching of replies about `ino` while its lease release is in flight."""
         self._dropping.add(ino)
 
     def release_ino(self, ino: int) -> None:
-        """End `hold_ino`, and refuse replies to every request made until now."""
+        """Undo `hold_ino`; replies to requests made so far remain uncacheable."""
         self._dropping.discard(ino)
         self.close_ino(ino)
 
     def close_shard(self, shard: int) -> None:
-        """Refuse replies of `shard` to every request made until now."""
+        """Prevent caching of replies from `shard` to all requests made so far."""
         self._shards[shard] = self._token
 
     def passes(self, token: int, ino: int) -> bool:
-        """Tell whether what was learnt of `ino` with `token` may be kept."""
+        """Return whether a reply about `ino` to the request with `token` may be cached."""
         return (
             token > self._inos.get(ino, 0)
             and token > self._shards.get(shard_of(Ino(ino)), 0)

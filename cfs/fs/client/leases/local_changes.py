@@ -1,15 +1,16 @@
-"""Operations carried out here, ahead of the shard: under delegations and WRITE leases.
+"""Applies metadata operations locally under WRITE leases and queues them for the shard.
 
-Each is checked by the rules of the shard, on what the cache knows, changes the cache as the shard
-will change its records (`core.meta.change`), and is put in the queue. Nothing waits between the
-check and the end of the change. An operation that this client may not carry out alone answers
-None: it goes the synchronous way. `try_` methods answer None too where something has to be waited
-for first; the others wait for it and try again. Everything an operation touches must be held for
-writing, so what is done here nobody else can see differently before it has been recalled.
-Operations on protected inodes (`core.meta.protection`) are always left to the shard.
+Each operation is checked against the cache by the shard's own rules, updates the cache as the shard
+will update its records (`core.meta.change`), and is queued. There is no await between the check and
+the end of the update. Every inode involved must be write-leased, so no other client can see a
+different state without a recall.
 
-A file's dirty bytes are put in line before an operation that must not survive without them when
-they are few; otherwise they are flushed first.
+A method returns None if the operation cannot be applied locally; the caller then sends it
+synchronously. `try_` methods also return None if they would have to wait; the others wait and
+retry. Operations on protected inodes (`core.meta.protection`) always go to the shard.
+
+If an operation must not survive a crash without a file's dirty data, a small amount of data is
+queued ahead of it, and a larger amount is flushed first.
 """
 
 from __future__ import annotations
@@ -45,12 +46,12 @@ from cfs.net.ports import WallClock
 
 SPREAD_XATTR = b"user.cfs.spread"
 XATTRS_MAX = 32
-"""More on one inode, or values longer than those cached, are for the shard to count."""
+"""With this many xattrs on an inode, changes go to the shard, which enforces the limits."""
 _HELD = Lease.READ | Lease.WRITE
 
 
 class LocalChanges:
-    """The operations of `Files` that need not ask."""
+    """The metadata operations that can complete without a round trip to the shard."""
 
     def __init__(
         self, *, session: Session, leases: Leases, fences: Fences, cache: Cache,
@@ -71,21 +72,21 @@ class LocalChanges:
         self._clock = clock
         self._unlinked = unlinked
 
-    # --- making
+    # --- creating
 
     async def create(self, op: meta.Create, deadline: float) -> Attr | None:
-        """Make what `op` says. Raises as `Create`."""
-        made = self.try_create(op)
-        if made is None and await self._prepare((op.parent,), deadline):
+        """Create an inode locally, or return None. Raises as `Create`."""
+        created = self.try_create(op)
+        if created is None and await self._prepare((op.parent,), deadline):
             await self._quotas.learn(self._inodes[op.parent].shard, deadline)
             await self._delegations.reserve(self._inodes[op.parent].shard, deadline)
             if stat.S_ISDIR(op.mode):
-                await self._xattr_names.of(op.parent, deadline)  # one spreads new directories
-            made = self.try_create(op)
-        return made
+                await self._xattr_names.of(op.parent, deadline)  # to check for `SPREAD_XATTR`
+            created = self.try_create(op)
+        return created
 
     def try_create(self, op: meta.Create) -> Attr | None:
-        """See `create`."""
+        """Non-blocking form of `create`."""
         lane = self._ready((op.parent, op.name))
         if lane is None:
             return None
@@ -118,11 +119,11 @@ class LocalChanges:
                 parent=op.parent if is_directory else 0,
             ),
         )  # fmt: skip
-        made = self._inodes[ino]
-        self._leases.made(made)
-        made.attr = attr
-        made.xattr_names = frozenset()
-        made.complete = is_directory
+        created = self._inodes[ino]
+        self._leases.made(created)
+        created.attr = attr
+        created.xattr_names = frozenset()
+        created.complete = is_directory
         self._set_name(inode, op.name, ino, kind)
         self._count(inode, now, came=1, subdirectories=int(is_directory))
         if kind != stat.S_IFREG:
@@ -130,7 +131,7 @@ class LocalChanges:
         return attr
 
     async def link(self, op: meta.Link, deadline: float) -> Attr | None:
-        """Give a non-directory another name. Raises as `Link`."""
+        """Create a hard link locally, or return None. Raises as `Link`."""
         linked = self.try_link(op)
         if linked is None and await self._prepare((op.parent,), deadline):
             await self._flush(op.ino, deadline)
@@ -138,7 +139,7 @@ class LocalChanges:
         return linked
 
     def try_link(self, op: meta.Link) -> Attr | None:
-        """See `link`."""
+        """Non-blocking form of `link`."""
         lane = self._ready((op.parent, op.name))
         target = self._held(op.ino, lane) if lane is not None else None
         if lane is None or target is None:
@@ -156,7 +157,7 @@ class LocalChanges:
         access.may_add(known(inode), op.caller)
         check_links(attr)
         self._session.check_space(inode.shard)
-        if attr.project != known(inode).project or not self._in_line(op.ino):
+        if attr.project != known(inode).project or not self._queue_commit(op.ino):
             return None
         now = self._clock.time_ns()
         self._put(lane, replace(op, time_ns=now), (op.parent, op.ino))
@@ -168,78 +169,78 @@ class LocalChanges:
     # --- removing
 
     async def unlink(self, op: meta.Unlink, deadline: float) -> bool | None:
-        """Remove a name that is not a directory. Raises as `Unlink`."""
+        """Unlink a non-directory locally, or return None. Raises as `Unlink`."""
         done = self.try_unlink(op)
         if done is None and await self._prepare((op.parent,), deadline):
-            there = self._find(self._inodes[op.parent], op.name)
-            if there is not None:
-                await self._delegations.entries.take(op.parent, there, deadline)
-                if self._stays(there.ino):
-                    await self._flush(there.ino, deadline)
+            entry = self._find(self._inodes[op.parent], op.name)
+            if entry is not None:
+                await self._delegations.entries.take(op.parent, entry, deadline)
+                if self._survives_unlink(entry.ino):
+                    await self._flush(entry.ino, deadline)
             done = self.try_unlink(op)
         return done
 
     def try_unlink(self, op: meta.Unlink) -> bool | None:
-        """See `unlink`: True when it is removed."""
+        """Non-blocking form of `unlink`; returns True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None:
             return None
         inode = self._inodes[op.parent]
         access.may_enter(known(inode), op.caller)
-        there = self._require(inode, op.name)
-        if there.kind == stat.S_IFDIR:
+        entry = self._require(inode, op.name)
+        if entry.kind == stat.S_IFDIR:
             raise FsError(errno.EISDIR)
-        namespace.check_same(there.ino, op.ino, op.name)
-        return self._remove(lane, inode, there, op, subdirectories=0)
+        namespace.check_same(entry.ino, op.ino, op.name)
+        return self._remove(lane, inode, entry, op, subdirectories=0)
 
     async def rmdir(self, op: meta.Rmdir, deadline: float) -> bool | None:
-        """Remove an empty directory. Raises as `Rmdir`."""
+        """Remove an empty directory locally, or return None. Raises as `Rmdir`."""
         done = self.try_rmdir(op)
         if done is None and await self._prepare((op.parent,), deadline):
-            there = self._find(self._inodes[op.parent], op.name)
-            if there is not None:
-                await self._delegations.entries.take(op.parent, there, deadline)
+            entry = self._find(self._inodes[op.parent], op.name)
+            if entry is not None:
+                await self._delegations.entries.take(op.parent, entry, deadline)
             done = self.try_rmdir(op)
         return done
 
     def try_rmdir(self, op: meta.Rmdir) -> bool | None:
-        """See `rmdir`: True when it is removed."""
+        """Non-blocking form of `rmdir`; returns True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None or op.name in DOTS:
             return None
         inode = self._inodes[op.parent]
         access.may_enter(known(inode), op.caller)
-        there = self._require(inode, op.name)
-        if there.kind != stat.S_IFDIR:
+        entry = self._require(inode, op.name)
+        if entry.kind != stat.S_IFDIR:
             raise FsError(errno.ENOTDIR)
-        target = self._removable(there.ino, lane)
+        target = self._removable(entry.ino, lane)
         if target is None:
             return None
         access.may_remove(known(inode), known(target), op.caller)
-        namespace.check_empty(known(target), there.ino)
-        return self._remove(lane, inode, there, op, subdirectories=-1)
+        namespace.check_empty(known(target), entry.ino)
+        return self._remove(lane, inode, entry, op, subdirectories=-1)
 
     def _remove(
-        self, lane: Lane, inode: Inode, there: Name, op: meta.Unlink | meta.Rmdir, *,
+        self, lane: Lane, inode: Inode, entry: Name, op: meta.Unlink | meta.Rmdir, *,
         subdirectories: int,
     ) -> bool | None:  # fmt: skip
-        target = self._removable(there.ino, lane)
+        target = self._removable(entry.ino, lane)
         if target is None:
             return None
         access.may_remove(known(inode), known(target), op.caller)
-        if not self._may_drop(there.ino):
+        if not self._may_drop(entry.ino):
             return None
         now = self._clock.time_ns()
-        self._put(lane, replace(op, ino=there.ino, time_ns=now), (op.parent, there.ino))
+        self._put(lane, replace(op, ino=entry.ino, time_ns=now), (op.parent, entry.ino))
         self._set_name(inode, op.name, 0, 0)
         self._count(inode, now, came=-1, subdirectories=subdirectories)
         self._drop_link(target, now)
         return True
 
-    # --- moving
+    # --- renaming
 
     async def rename(self, op: meta.Rename, deadline: float) -> bool | None:
-        """Move a name. Raises as `Rename`."""
+        """Rename an entry locally, or return None. Raises as `Rename`."""
         done = self.try_rename(op)
         if done is None and await self._prepare((op.parent, op.new_parent), deadline):
             entries = self._delegations.entries
@@ -247,16 +248,16 @@ class LocalChanges:
             if source is not None:
                 await entries.take(op.parent, source, deadline)
                 await self._flush(source.ino, deadline)
-            gone = self._find(self._inodes[op.new_parent], op.new_name)
-            if gone is not None:
-                await entries.take(op.new_parent, gone, deadline)
-                if self._stays(gone.ino):
-                    await self._flush(gone.ino, deadline)
+            overwritten = self._find(self._inodes[op.new_parent], op.new_name)
+            if overwritten is not None:
+                await entries.take(op.new_parent, overwritten, deadline)
+                if self._survives_unlink(overwritten.ino):
+                    await self._flush(overwritten.ino, deadline)
             done = self.try_rename(op)
         return done
 
     def try_rename(self, op: meta.Rename) -> bool | None:
-        """See `rename`: True when it is moved."""
+        """Non-blocking form of `rename`; returns True on success."""
         if op.flags not in {0, renaming.NOREPLACE}:
             return None
         lane = self._ready((op.parent, op.name), (op.new_parent, op.new_name))
@@ -265,8 +266,8 @@ class LocalChanges:
         old, new = self._inodes[op.parent], self._inodes[op.new_parent]
         access.may_enter(known(old), op.caller)
         access.may_enter(known(new), op.caller)
-        source, there = self._names_moved(op, old, new)
-        if there is not None and there.ino == source.ino:
+        source, entry = self._names_moved(op, old, new)
+        if entry is not None and entry.ino == source.ino:
             return True
         is_directory = source.kind == stat.S_IFDIR
         moved = self._held(source.ino, lane)
@@ -274,62 +275,64 @@ class LocalChanges:
             return None
         if old is not new and not known(old).project == known(new).project == known(moved).project:
             return None
-        replaced = None if there is None else self._replaceable(source, there, lane)
-        if op.caller is not None and (there is None or replaced is not None):
+        replaced = None if entry is None else self._replaceable(source, entry, lane)
+        if op.caller is not None and (entry is None or replaced is not None):
             access.may_rename(
                 op.caller, known(old), known(new), known(moved),
                 None if replaced is None else known(replaced), crosses=old is not new,
             )  # fmt: skip
-        gone = there.ino if there is not None else 0
-        if (gone and replaced is None) or not (self._in_line(source.ino) and self._may_drop(gone)):
+        overwritten = entry.ino if entry is not None else 0
+        if (overwritten and replaced is None) or not (
+            self._queue_commit(source.ino) and self._may_drop(overwritten)
+        ):
             return None
         now = self._clock.time_ns()
-        inos = tuple(i for i in (op.parent, op.new_parent, source.ino, gone) if i)
-        self._put(lane, replace(op, ino=source.ino, replaces=gone, time_ns=now), inos)
+        inos = tuple(i for i in (op.parent, op.new_parent, source.ino, overwritten) if i)
+        self._put(lane, replace(op, ino=source.ino, replaces=overwritten, time_ns=now), inos)
         self._set_name(old, op.name, 0, 0)
         self._set_name(new, op.new_name, source.ino, source.kind)
         moved.attr = replace(known(moved), **change.links(known(moved), now, 0))
         if replaced is not None:
             self._drop_link(replaced, now)
         lost = int(is_directory)
-        came = lost - int(there is not None and there.kind == stat.S_IFDIR)
+        came = lost - int(entry is not None and entry.kind == stat.S_IFDIR)
         self._count(old, now, came=-1, subdirectories=-lost)
-        self._count(new, now, came=int(there is None), subdirectories=came)
+        self._count(new, now, came=int(entry is None), subdirectories=came)
         return True
 
     def _names_moved(self, op: meta.Rename, old: Inode, new: Inode) -> tuple[Name, Name | None]:
         for name in (op.name, op.new_name):
             renaming.check_renamed(name)
         source = self._require(old, op.name)
-        there = self._find(new, op.new_name)
-        if there is not None and op.flags & renaming.NOREPLACE:
+        entry = self._find(new, op.new_name)
+        if entry is not None and op.flags & renaming.NOREPLACE:
             raise FsError(errno.EEXIST)
-        renaming.check_replaced(op, 0 if there is None else there.ino)
-        return source, there
+        renaming.check_replaced(op, 0 if entry is None else entry.ino)
+        return source, entry
 
-    def _replaceable(self, source: Name, there: Name, lane: Lane) -> Inode | None:
-        renaming.check_kinds(source.kind, there.kind, there.name)
-        replaced = self._removable(there.ino, lane)
-        if replaced is not None and there.kind == stat.S_IFDIR:
-            namespace.check_empty(known(replaced), there.ino)
+    def _replaceable(self, source: Name, entry: Name, lane: Lane) -> Inode | None:
+        renaming.check_kinds(source.kind, entry.kind, entry.name)
+        replaced = self._removable(entry.ino, lane)
+        if replaced is not None and entry.kind == stat.S_IFDIR:
+            namespace.check_empty(known(replaced), entry.ino)
         return replaced
 
     # --- attributes
 
     async def setattr(self, op: meta.SetAttr, deadline: float) -> Attr | None:
-        """Change attributes. Raises as `SetAttr`."""
+        """Change attributes locally, or return None. Raises as `SetAttr`."""
         changed = self.try_setattr(op)
         if changed is None and op.size is None and self._delegations.wanted:
             await self._delegations.entries.take_known(op.ino, deadline)
         inode = self._delegations.mine(op.ino) if changed is None else None
-        if inode is not None and await self._room(inode.shard, (op.ino,), deadline):
+        if inode is not None and await self._wait_for_queue(inode.shard, (op.ino,), deadline):
             if op.size is None:
                 await self._flush(op.ino, deadline)
             changed = self.try_setattr(op)
         return changed
 
     def try_setattr(self, op: meta.SetAttr) -> Attr | None:
-        """See `setattr`."""
+        """Non-blocking form of `setattr`."""
         inode = self._delegations.mine(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
         if inode is None or lane is None or self._held(op.ino, lane) is None:
@@ -338,19 +341,19 @@ class LocalChanges:
         file = inode.file
         attributes.check(attr, op)
         if not attr.nlink and op.size is None and (file is None or not file.opens):
-            # looked up before it was removed, or a kernel that writes back sets its times: the
-            # shard need not hear of it
+            # The inode was looked up before its removal, or the kernel's write-back cache is
+            # setting its times. The shard does not need this change.
             fields = change.attributes(attr, op, self._clock.time_ns(), resized=False)
             inode.attr = replace(attr, **fields)
             return inode.attr
         charged = 0 if file is None else file.charged
-        if _may_go(inode) or not self._quotas.may_set(inode.shard, attr, op, charged):
+        if _is_reclaimable(inode) or not self._quotas.may_set(inode.shard, attr, op, charged):
             return None
         if op.size is None:
-            # mode and times of a large file need not wait for its upload: what is not committed
-            # yet carries the time that is set here
-            in_line = self._in_line(op.ino, awaited=False)
-            if not in_line and (file is None or self._writeback.small(file)):
+            # Setting the mode or times of a large file need not wait for its upload: later commits
+            # carry the time that is set here.
+            queued = self._queue_commit(op.ino, awaited=False)
+            if not queued and (file is None or self._writeback.small(file)):
                 return None
         elif file is None or not self._may_resize(file, attr, op.size):
             return None
@@ -368,16 +371,21 @@ class LocalChanges:
         return inode.attr
 
     def try_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> bool:
-        """Set or remove an extended attribute if all of the inode are known; tell whether it was.
+        """Set or remove an xattr locally if all are cached; return whether that was done.
 
-        Not an access list. Raises as the operation.
+        ACLs are not handled here. Raises as the operation.
         """
         inode = self._delegations.mine(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
         if inode is None or lane is None or not self._queue.admits(lane, (op.ino,)):
             return False
         names = inode.xattr_names
-        if names is None or op.name in acl.NAMES or op.name == SPREAD_XATTR or _may_go(inode):
+        if (
+            names is None
+            or op.name in acl.NAMES
+            or op.name == SPREAD_XATTR
+            or _is_reclaimable(inode)
+        ):
             return False
         if len(names) >= XATTRS_MAX or not names <= inode.xattrs.keys() or _is_flagged(inode):
             return False
@@ -390,7 +398,7 @@ class LocalChanges:
         if isinstance(op, meta.SetXattr):
             self._session.check_space(inode.shard)
         now = self._clock.time_ns()
-        self._fences.close_ino(op.ino)  # what was asked before this does not know of it
+        self._fences.close_ino(op.ino)  # replies to earlier requests are now stale
         self._put(lane, replace(op, time_ns=now), (op.ino,))
         inode.attr = replace(attr, **change.xattrs(attr, now))
         if isinstance(op, meta.SetXattr):
@@ -408,27 +416,27 @@ class LocalChanges:
 
     def _set_file(self, file: File, op: meta.SetAttr, now: int) -> None:
         if op.size is not None:
-            self._fences.close_ino(op.ino)  # a layout asked for before has bytes that are gone
+            self._fences.close_ino(op.ino)  # in-flight layouts may include truncated data
             self._writeback.cut(file.resize(op.size))
             file.mtime_ns = now
         if op.mtime_ns is not None:
             file.mtime_ns = op.mtime_ns
 
-    # --- whether an operation may be carried out here now
+    # --- preconditions for local operations
 
-    def _ready(self, *places: tuple[int, bytes]) -> Lane | None:
-        """Give the lane for an operation on these names now; None: wait or ask first.
+    def _ready(self, *entries: tuple[int, bytes]) -> Lane | None:
+        """Return the lane for a local operation on these entries, or None if not ready.
 
-        A place is a directory and a name in it.
+        Each entry is a (directory, name) pair.
         """
         delegations = self._delegations
         if delegations.failed:
-            for ino, _ in places:
+            for ino, _ in entries:
                 error = delegations.failed.pop(ino, None)
                 if error is not None:
                     raise error
         shard = -1
-        for ino, name in places:
+        for ino, name in entries:
             inode = delegations.here(ino)
             if inode is None or shard not in {-1, inode.shard} or not inode.decides(name):
                 return None
@@ -436,27 +444,27 @@ class LocalChanges:
                 return None
             shard = inode.shard
         lane = self._session.trusted_lane(shard)
-        parents = tuple(ino for ino, _ in places)
+        parents = tuple(ino for ino, _ in entries)
         return lane if lane is not None and self._queue.admits(lane, parents) else None
 
     async def _prepare(self, parents: tuple[int, ...], deadline: float) -> bool:
-        """Take delegations, and wait for room; tell whether trying again may help."""
+        """Acquire delegations and wait for queue space; return whether a retry may succeed."""
         shard = -1
         for ino in parents:
             inode = await self._delegations.directory(ino, deadline)
             if inode is None or shard not in {-1, inode.shard}:
                 return False
             shard = inode.shard
-        return await self._room(shard, parents, deadline)
+        return await self._wait_for_queue(shard, parents, deadline)
 
-    async def _room(self, shard: int, inos: tuple[int, ...], deadline: float) -> bool:
+    async def _wait_for_queue(self, shard: int, inos: tuple[int, ...], deadline: float) -> bool:
         lane = self._session.trusted_lane(shard)
         if lane is not None and not self._queue.admits(lane, inos):
             await self._queue.room(lane, deadline)
         return lane is not None
 
     def _held(self, ino: int, lane: Lane) -> Inode | None:
-        """Give an inode of the lane's shard that may be changed here."""
+        """Return the inode if it is in the lane's shard and may be changed locally."""
         inode = self._delegations.mine(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
             return None
@@ -465,49 +473,49 @@ class LocalChanges:
         return inode if self._queue.admits(lane, (ino,)) else None
 
     def _removable(self, ino: int, lane: Lane) -> Inode | None:
-        """Give what may lose a name here: an open file must be pinned first."""
+        """Return the inode if it may be unlinked locally; an open file must be pinned first."""
         file = self._inodes.file(ino)
         if file is not None and file.opens and not file.pinned:
             return None
         return self._held(ino, lane)
 
-    def _in_line(self, ino: int, *, awaited: bool = True) -> bool:
-        """Put a file's dirty bytes in line if they are few; False: flush them first."""
+    def _queue_commit(self, ino: int, *, awaited: bool = True) -> bool:
+        """Queue a file's dirty data if it is small; return False if it must be flushed."""
         file = self._inodes.file(ino)
         if file is None or not file.unclean:
             return True
         return self._writeback.commit_ahead(file, awaited=awaited)
 
     def _may_drop(self, ino: int) -> bool:
-        """Put the bytes in line of a file that loses a name and stays; False: as above."""
-        return not ino or not self._stays(ino) or self._in_line(ino)
+        """Queue the dirty data of a file that outlives an unlink; False if it must be flushed."""
+        return not ino or not self._survives_unlink(ino) or self._queue_commit(ino)
 
-    def _stays(self, ino: int) -> bool:
-        """Tell whether a file can be read when it has lost a name."""
+    def _survives_unlink(self, ino: int) -> bool:
+        """Return whether a file stays readable after an unlink, in the trash or by a link."""
         return self._session.keeps_removed(ino) or self._inodes[ino].linked
 
     async def _flush(self, ino: int, deadline: float) -> None:
-        """Commit what `_in_line` cannot."""
-        if not self._in_line(ino):
+        """Queue a file's dirty data, or flush it if it cannot be queued."""
+        if not self._queue_commit(ino):
             await self._writeback.flush(self._ownership.file(ino), deadline)
 
     def _put(self, lane: Lane, op: object, inos: tuple[int, ...]) -> None:
         self._queue.put(lane, op, tuple(dict.fromkeys(inos)))
 
     def _find(self, inode: Inode, name: bytes) -> Name | None:
-        there = inode.entries.get(name)
-        return there if there is not None and there.ino else None
+        entry = inode.entries.get(name)
+        return entry if entry is not None and entry.ino else None
 
     def _require(self, inode: Inode, name: bytes) -> Name:
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
-        there = self._find(inode, name)
-        if there is None:
+        entry = self._find(inode, name)
+        if entry is None:
             raise FsError(errno.ENOENT)
-        return there
+        return entry
 
     def _set_name(self, inode: Inode, name: bytes, ino: int, kind: int) -> None:
-        self._fences.close_ino(inode.ino)  # what was asked before this does not know of it
+        self._fences.close_ino(inode.ino)  # replies to earlier requests are now stale
         self._cache.set_name(inode, Name(name, ino, kind, UNKNOWN_COOKIE, 0))
 
     def _count(self, inode: Inode, now: int, *, came: int, subdirectories: int) -> None:
@@ -523,23 +531,23 @@ class LocalChanges:
 
 
 def known(inode: Inode) -> Attr:
-    """Give the attributes of an inode that has them."""
+    """Return an inode's attributes, which must be cached."""
     assert inode.attr is not None
     return inode.attr
 
 
 def _is_flagged(inode: Inode) -> bool:
-    """Tell whether an inode is immutable or append-only."""
+    """Return whether an inode is immutable or append-only."""
     protection = known(inode).protection
     return protection is not None and protection.flagged
 
 
-def _may_go(inode: Inode) -> bool:
-    """Tell whether the shard may reclaim an inode at any moment: it has neither name nor pin."""
+def _is_reclaimable(inode: Inode) -> bool:
+    """Return whether the shard may reclaim an inode, because it has no link and no pin."""
     return not known(inode).nlink and (inode.file is None or not inode.file.pinned)
 
 
 def check_links(attr: Attr) -> None:
-    """Raise EMLINK."""
+    """Raise EMLINK if a file already has the maximum number of hard links."""
     if attr.nlink >= NLINK_MAX and not stat.S_ISDIR(attr.mode):
         raise FsError(errno.EMLINK)

@@ -1,13 +1,13 @@
-"""What programs here have locked, and the right to lock a file without asking its shard.
+"""The client's table of file locks, and local locking without a round trip.
 
-While a client holds WRITE on a file, the shard refuses everybody else's locks on it: who wants one
-has the lease recalled first. So a client that holds WRITE and knows that nobody else has locked the
-file, nor waits to, is *alone* with it: it grants and refuses locks itself, at no cost. It knows for
-files that it made, and asks the shard for others once they are locked again and again.
+While a client holds a file's WRITE lease, the shard refuses other clients' locks on it; they must
+have the lease recalled first. So a client that holds the lease, and knows that no other client
+holds or awaits a lock, can grant and refuse locks *locally*. It knows this for files that it
+created, and asks the shard about other files once they are locked repeatedly.
 
-What each owner has locked (`Owned.ranges`) and what the shard knows of that (`Owned.told`) differ
-then. The shard is told before the lease goes, and before it is asked for any lock on the file:
-`tell` puts the difference in line, in the lane in which nothing overtakes.
+An owner's actual locks (`Owned.ranges`) then differ from the shard's record (`Owned.told`). `tell`
+queues the difference in the strictly ordered data lane, before the lease is released and before any
+lock request for the file goes to the shard.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _LOG = structlog.get_logger()
 _NONE = int(LockKind.NONE)
 
 USES_MIN = 4
-"""A file that is not written here is claimed when it is locked for the fourth time."""
+"""Lock requests on a file without a WRITE lease before local locking is attempted."""
 
 
 class LockTable:
@@ -49,7 +49,7 @@ class LockTable:
         self, *, session: Session, fences: Fences, ownership: Ownership, limits: Limits
     ) -> None:
         self.expiries: Counter[int] = Counter()
-        """How often each shard's leader gave the session's locks away."""
+        """Number of session expiries per shard; each one loses the locks held there."""
         self._session = session
         self._fences = fences
         self._ownership = ownership
@@ -57,7 +57,7 @@ class LockTable:
         self._limits = limits
 
     def enter(self, ino: int, key: Owner) -> Owned:
-        """Give the entry of an owner, making it."""
+        """Return an owner's lock record for a file, creating it if necessary."""
         inode = self._inodes[ino]
         if inode.locks is None:
             inode.pins += 1
@@ -65,85 +65,85 @@ class LockTable:
         return inode.locks.setdefault(key, Owned())
 
     def of(self, ino: int) -> dict[Owner, Owned]:
-        """Give what each owner has locked of a file."""
+        """Return a file's locks by owner."""
         inode = self._inodes.get(ino)
         return (inode.locks if inode is not None else None) or {}
 
     def locked(self) -> list[int]:
-        """List the inodes of which anybody here has locked anything."""
+        """Return the inodes that have lock records on this client."""
         return [ino for ino, inode in self._inodes.items() if inode.locks]
 
-    def tidy(self, ino: int, key: Owner, own: Owned) -> None:
-        """Drop an entry that says nothing."""
-        if own.ranges or own.told or own.busy or own.unsure:
+    def tidy(self, ino: int, key: Owner, record: Owned) -> None:
+        """Drop an owner's lock record if it is empty."""
+        if record.ranges or record.told or record.busy or record.unsure:
             return
         inode = self._inodes.get(ino)
-        if inode is not None and inode.locks is not None and inode.locks.get(key) is own:
+        if inode is not None and inode.locks is not None and inode.locks.get(key) is record:
             del inode.locks[key]
             if not inode.locks:
                 inode.locks = None
                 inode.pins -= 1
 
-    # --- without asking
+    # --- local locking
 
     def alone(self, ino: int) -> bool:
-        """Tell whether locks on a file may be granted here at this moment."""
+        """Return whether locks on a file may currently be granted locally."""
         file = self._inodes.file(ino)
         return (
             file is not None
             and file.alone_epoch == file.inode.epoch
             and file.inode.writable
             and self._session.trusted(file.inode.shard)
-            and not any(own.busy or own.unsure for own in self.of(ino).values())
+            and not any(record.busy or record.unsure for record in self.of(ino).values())
         )
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
-        """Give a lock of another owner here that stands in the way."""
-        for other, own in self.of(ino).items():
+        """Return a conflicting lock held by another local owner, if any."""
+        for other, record in self.of(ino).items():
             if other[0] is key[0] and other != key:
-                for held in own.ranges:
+                for held in record.ranges:
                     if file_locks.overlaps(held, start, end, kind):
                         return held
         return None
 
     def take(self, ino: int, key: Owner, wanted: Range) -> Owned:
-        """Lock a range of a file that this client is alone with. Raises EAGAIN, ENOLCK."""
+        """Lock a range locally; requires `alone`. Raises EAGAIN, ENOLCK."""
         blocker = self.blocker(ino, key, wanted.start, wanted.end, wanted.kind)
         if blocker is not None:
             raise FsError(errno.EAGAIN, f"process {blocker.pid} has locked inode {ino}")
-        own = self.enter(ino, key)
-        after = set_range(own.ranges, wanted.start, wanted.end, wanted.kind, wanted.pid)
-        there = sum(len(other.ranges) for other in self.of(ino).values())
-        if len(after) > RANGES_MAX or (not own.ranges and there >= FILE_RANGES_MAX):
-            self.tidy(ino, key, own)
+        record = self.enter(ino, key)
+        after = set_range(record.ranges, wanted.start, wanted.end, wanted.kind, wanted.pid)
+        range_count = sum(len(other.ranges) for other in self.of(ino).values())
+        if len(after) > RANGES_MAX or (not record.ranges and range_count >= FILE_RANGES_MAX):
+            self.tidy(ino, key, record)
             raise FsError(errno.ENOLCK, f"too many ranges of inode {ino} are locked")
-        own.ranges = after
-        return own
+        record.ranges = after
+        return record
 
     def give_up(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
-        """Unlock a range of a file that this client is alone with."""
-        own = self.of(ino).get(key)
-        if own is not None:
-            own.ranges = set_range(own.ranges, start, end, _NONE, 0)
-            self.tidy(ino, key, own)
+        """Unlock a range locally; requires `alone`."""
+        record = self.of(ino).get(key)
+        if record is not None:
+            record.ranges = set_range(record.ranges, start, end, _NONE, 0)
+            self.tidy(ino, key, record)
 
-    # --- telling the shard
+    # --- reporting to the shard
 
     def tell(self, ino: int, lane: Lane) -> list[Waiting]:
-        """Put in line what the shard does not know of the locks on a file."""
+        """Queue operations that bring the shard's record of a file's locks up to date."""
         waiting: list[Waiting] = []
-        for (flock, owner), own in list(self.of(ino).items()):
-            if own.told == own.ranges:
+        for (flock, owner), record in list(self.of(ino).items()):
+            if record.told == record.ranges:
                 continue
-            whole = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
-            waiting += [lane.enqueue(op) for op in restoring(whole, own.ranges)]
-            own.told = own.ranges
-            self.tidy(ino, (flock, owner), own)
+            unlock_all = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
+            waiting += [lane.enqueue(op) for op in restoring(unlock_all, record.ranges)]
+            record.told = record.ranges
+            self.tidy(ino, (flock, owner), record)
         return waiting
 
     async def settle(self, ino: int, deadline: float) -> None:
-        """Return when the shard knows every lock on a file: its lease is about to go."""
-        if all(own.told == own.ranges for own in self.of(ino).values()):
+        """Report a file's local locks to the shard and wait, before its lease is released."""
+        if all(record.told == record.ranges for record in self.of(ino).values()):
             return
         lane = await self._session.data_lane(shard_of(Ino(ino)), deadline)
         try:
@@ -154,14 +154,14 @@ class LockTable:
             self._lose(ino)
 
     async def settle_all(self, deadline: float) -> None:
-        """Return when the shards know every lock."""
+        """Report all local locks to the shards and wait for the replies."""
         for ino in self.locked():
             await self.settle(ino, deadline)
 
-    # --- being alone
+    # --- enabling local locking
 
     def recalled(self, ino: int) -> None:
-        """Note that somebody else wants a file: it is not claimed for its locks for a while."""
+        """Disable local locking for a file whose lease was recalled, and start a backoff."""
         file = self._inodes.file(ino)
         if file is None or file.alone_epoch != file.inode.epoch:
             return
@@ -169,8 +169,8 @@ class LockTable:
         begin_pause(file.inode, self._limits)
 
     async def claim(self, ino: int, deadline: float) -> None:
-        """Come to be alone with a file that is locked often, if it can be had."""
-        file = self._worth(ino)
+        """Try to enable local locking for a frequently locked file."""
+        file = self._candidate(ino)
         if file is None:
             return
         try:
@@ -193,7 +193,7 @@ class LockTable:
             _LOG.debug("locks_not_claimed", ino=ino, error=str(error))
         begin_pause(file.inode, self._limits)
 
-    def _worth(self, ino: int) -> File | None:
+    def _candidate(self, ino: int) -> File | None:
         file = self._inodes.file(ino)
         if file is None or not file.opens or not self._limits.delegate:
             return None
@@ -201,27 +201,27 @@ class LockTable:
             return None
         if is_paused(file.inode):
             return None
-        if any(own.busy for own in self.of(ino).values()):
+        if any(record.busy for record in self.of(ino).values()):
             return None
         file.inode.uses += 1
         return file if file.inode.uses >= (2 if file.inode.writable else USES_MIN) else None
 
-    # --- losing
+    # --- lost locks
 
     def expired(self, shard: int) -> None:
-        """Take in that the session's locks in a shard are gone."""
+        """Drop the locks in a shard whose session expired."""
         self.expiries[shard] += 1
         for ino in self.locked():
             if shard_of(Ino(ino)) == shard:
                 self._lose(ino)
 
     def _lose(self, ino: int) -> None:
-        """Forget the locks on a file, and say so at every open file of it."""
+        """Drop a file's locks and report EIO on each of its open handles."""
         owned = self.of(ino)
-        held = any(own.ranges for own in owned.values())
-        for key, own in list(owned.items()):
-            own.ranges = own.told = ()
-            self.tidy(ino, key, own)
+        held = any(record.ranges for record in owned.values())
+        for key, record in list(owned.items()):
+            record.ranges = record.told = ()
+            self.tidy(ino, key, record)
         file = self._inodes.file(ino)
         if held:
             _LOG.error("locks_lost", ino=ino)
@@ -230,7 +230,7 @@ class LockTable:
 
 
 def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:
-    """Give the operations that make `op`'s range what it is in `ranges`."""
+    """Yield the lock operations that restore `op`'s range to its state in `ranges`."""
     at = op.start
 
     def piece(start: int, end: int, kind: int, pid: int) -> Lock:

@@ -1,6 +1,7 @@
-"""What was recalled is left alone for a while, longer each time it is recalled again.
+"""Exponential backoff before requesting a recalled lease again.
 
-So two clients at work on one directory or file do not take it from each other all the time.
+It keeps two clients that work on one directory or file from constantly recalling each other's
+lease.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from cfs.fs.client.limits import Limits
 
 
 def begin_pause(inode: Inode, limits: Limits) -> None:
-    """Note that somebody else wanted an inode, or has it."""
+    """Start or extend the backoff for an inode that another client wants or holds."""
     now = trio.current_time()
     until, pause_s = inode.pause
     again = pause_s and now - until < 4 * pause_s
@@ -23,5 +24,5 @@ def begin_pause(inode: Inode, limits: Limits) -> None:
 
 
 def is_paused(inode: Inode) -> bool:
-    """Tell whether an inode is to be left alone now."""
+    """Return whether an inode is in its lease backoff period."""
     return trio.current_time() < inode.pause[0]

@@ -1,23 +1,23 @@
-"""The queue of operations already shown as done, and the order between it and all others.
+"""The queue of locally acknowledged operations, and their ordering with all others.
 
-Under a delegation (`delegation`) an operation is answered from the cache and put in line here: the
-shard's data lane, chained. What is in line for an inode is *pending*: its attributes here are newer
-than any reply's, its inode stays in the cache, and whoever wants to ask a shard about it waits.
+Under a delegation (`delegation`) an operation completes in the cache and is queued, chained, in the
+shard's data lane. An inode with queued operations is *pending*: its cached attributes are newer
+than any reply, it cannot be evicted, and requests to the shard about it wait.
 
-Order, which is what a crash leaves a prefix of:
+A crash leaves a prefix of this order:
 
-* within a shard the lane is first in, first out; commits of the files concerned are in it too;
-* an operation for another shard is put in line when everything before it is answered;
-* an operation that goes the synchronous way (`alone`) waits for everything in line, and while it
-  is under way nothing that touches the same inodes is put in line.
+* within a shard the lane is FIFO, and it also carries the commits of the files involved;
+* an operation for another shard is queued only after all earlier operations have completed;
+* a synchronous operation (`alone`) waits for the whole queue, and while it is in flight no
+  operation on the same inodes is queued.
 
-An operation in line was validated against what nobody else may change, so it should not fail unless
-the session expired. If it does fail, `lane` decides which others fail with it. The caches of all
-inodes concerned are dropped, each failed operation is logged by name, and fsync and close report
-EIO. After an expired session, so does the next operation in the directory.
+A queued operation was validated against state that no other client may change, so it should fail
+only if the session expired. If it does fail, `lane` decides which others fail with it. The caches
+of all inodes involved are dropped, each failed operation is logged by name, and fsync and close
+report EIO. After an expired session, so does the next operation in the directory.
 
-No lease keeps a shard from reclaiming an inode without a name; only a pin does. So such an inode
-must be pinned for an operation on it to be put in line, and stays pinned until that is answered.
+No lease keeps a shard from reclaiming an unlinked inode; only a pin does. Such an inode must be
+pinned before an operation on it is queued, and stays pinned until that operation completes.
 """
 
 from __future__ import annotations
@@ -41,24 +41,24 @@ from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, Waiting
 
 _LOG = structlog.get_logger()
-_FREE = (Acquire, Release, ReserveInos)
-"""Operations that no other one waits for: nobody can see them."""
+_UNORDERED = (Acquire, Release, ReserveInos)
+"""Operations with no visible effect, which need no ordering with the rest of the queue."""
 
 
 class Keeper(Protocol):
-    """Who keeps what operations in line have made of the cache."""
+    """Updates the cache when queued operations complete or fail."""
 
     def answered(self, inode: Inode, attr: Any) -> None:
-        """Take in the attributes of an inode for which nothing is pending any more."""
+        """Cache an inode's attributes after its last queued operation has completed."""
         ...
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
-        """Forget an inode that a failed operation concerns; `expired`: the session was lost."""
+        """Invalidate an inode after a failed operation; `expired` if the session was lost."""
         ...
 
 
 class Queue:
-    """What one client has shown as done and its shards have not answered."""
+    """Operations acknowledged to applications but not yet confirmed by their shards."""
 
     def __init__(self, inodes: Inodes, limits: Limits) -> None:
         self.keeper: Keeper
@@ -68,14 +68,14 @@ class Queue:
         self._newest: Waiting | None = None
         self._lane: Lane | None = None
         self.length = 0
-        """Operations in line."""
+        """Number of queued operations."""
         self.lost_count = 0
-        """Operations that were shown as done, and failed."""
+        """Number of operations that failed after they were acknowledged to the application."""
 
-    # --- putting in line
+    # --- queueing
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
-        """Tell whether an operation on `inos` may be put in line now."""
+        """Return whether an operation on `inos` may be queued now."""
         if self.length >= self._limits.queue_ops:
             return False
         if self.length and lane is not self._lane:
@@ -83,13 +83,13 @@ class Queue:
         return not self.underway.bars or not self.underway.in_the_way(tuple(inos))
 
     async def room(self, lane: Lane, deadline: float) -> None:
-        """Wait until there is room, and nothing in line for another shard."""
+        """Wait until the queue has space and holds no operations for another shard."""
         while self.length and (self.length >= self._limits.queue_ops or lane is not self._lane):
             await self._wait(self._newest, deadline)
 
     def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
-        """Put an operation in line; what it makes of `inos` is in the cache already."""
-        waiting = lane.enqueue(op, chained=True, lazy=True, told=self._answered)
+        """Queue an operation whose effect on `inos` the caller applies to the cache."""
+        waiting = lane.enqueue(op, chained=True, lazy=True, told=self._on_reply)
         self._lane, self._newest = lane, waiting
         self.length += 1
         waiting.inos = inos
@@ -99,7 +99,7 @@ class Queue:
                 inode.pins += 1
             inode.pending = waiting
 
-    def _answered(self, waiting: Waiting) -> None:
+    def _on_reply(self, waiting: Waiting) -> None:
         self.length -= 1
         if waiting is self._newest:
             self._newest = None
@@ -120,37 +120,37 @@ class Queue:
                     continue
                 inode.made = False
                 if inode.pending is waiting:
-                    _end(inode)
+                    _clear_pending(inode)
                     self.keeper.answered(inode, attr)
             return
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]
             if inode.pending is waiting:
-                _end(inode)
+                _clear_pending(inode)
             inode.made = False
             self.keeper.lost(ino, error, expired=waiting.unleased)
 
     # --- waiting
 
     async def passed(self, ino: int, deadline: float = math.inf) -> None:
-        """Return when what is in line now for an inode is answered. Raises DeadlineExceeded."""
+        """Wait for the inode's currently queued operations. Raises DeadlineExceeded."""
         await self._wait(self._pending(ino), deadline)
 
     async def settled(self, ino: int, deadline: float = math.inf) -> None:
-        """Return when nothing that concerns an inode is in line. Raises DeadlineExceeded.
+        """Wait until an inode has no queued operations. Raises DeadlineExceeded.
 
-        For those who keep others from putting more in line: else it may not end (`passed`).
+        The caller must block new operations, or this may never return; otherwise use `passed`.
         """
         while (waiting := self._pending(ino)) is not None:
             await self._wait(waiting, deadline)
 
     async def drained(self, deadline: float = math.inf) -> None:
-        """Return when everything put in line before the call is answered."""
+        """Wait for all operations queued before the call."""
         await self._wait(self._newest, deadline)
 
     def concerns(self, ino: int) -> bool:
-        """Tell whether something is in line for an inode."""
+        """Return whether an inode has queued operations."""
         return self._pending(ino) is not None
 
     def _pending(self, ino: int) -> Waiting | None:
@@ -164,14 +164,14 @@ class Queue:
             with trio.move_on_at(deadline):
                 await waiting.done.wait()
             if not waiting.done.is_set():
-                raise DeadlineExceeded("operations before this one are not answered")
+                raise DeadlineExceeded("timed out waiting for earlier queued operations")
 
-    # --- the synchronous way
+    # --- synchronous requests
 
     async def before_read(self, request: Any, deadline: float) -> None:
-        """Wait for what is in line now about the inode or directory a shard is asked about.
+        """Wait for the queued operations on the inode that a read request refers to.
 
-        What is put in line later closes the fence that the answer has to pass.
+        Operations queued later raise the fence, so a stale reply is not cached.
         """
         if self.length:
             for field in ("ino", "parent"):
@@ -181,14 +181,14 @@ class Queue:
 
     @contextlib.asynccontextmanager
     async def alone(self, op: Any, touched: Touched, deadline: float) -> AsyncIterator[None]:
-        """Hold an operation that is sent synchronously in its place in the order.
+        """Order a synchronous operation after the queue, and block conflicting operations.
 
-        Nothing is put in line meanwhile on what it names or may end: an entry made in a directory
-        that is being removed would be lost, though it was shown as made.
+        Nothing is queued meanwhile on the inodes that it names or may delete. Otherwise an
+        acknowledged create in a directory that is being removed would be lost.
         """
         about = OPERATIONS[type(op)].about(op)
-        if isinstance(op, _FREE):
-            # a lease is kept until the operations that were queued under it are answered
+        if isinstance(op, _UNORDERED):
+            # a lease is kept until the operations queued under it have completed
             for ino in op.inos if isinstance(op, Release) else about:
                 await self.settled(ino, deadline)
             yield
@@ -205,7 +205,7 @@ class Queue:
             self.underway.end_bar(inos)
 
 
-def _end(inode: Inode) -> None:
-    """Note that nothing is pending for an inode any more."""
+def _clear_pending(inode: Inode) -> None:
+    """Mark an inode as having no queued operations."""
     inode.pending = None
     inode.pins -= 1

@@ -1,10 +1,12 @@
-"""Answers a shard's leader that wants leases back.
+"""Handles lease recalls from a shard leader.
 
-For each inode: no new dirty bytes, nothing new in line; what is in line is answered, what is dirty
-is committed; what was locked is told; what was learnt is dropped, also below, in the kernel; then
-the answer. The leader may give the lease away from then on. READ is given back with WRITE: it is
-asked for again when it is needed. Nothing here waits for an operation that could wait for the
-recalled lease: a flush needs only the data lane and the file's own lock.
+For each inode the client blocks new writes and queued operations, waits for the queue, commits
+dirty data, reports local locks, and drops its own and the kernel's cache. Then it replies, and the
+leader may grant the lease to another client. READ is released together with WRITE and requested
+again on demand.
+
+Nothing here waits for an operation that could itself wait for the recalled lease: a flush needs
+only the data lane and the file's flush lock.
 """
 
 from __future__ import annotations
@@ -26,24 +28,24 @@ RETRY_S = 0.1
 
 
 class Recalls:
-    """The handler of `client.recall`."""
+    """The RPC handler for lease recalls (`client.recall`)."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
     async def answer(self, request: meta.Recall) -> meta.Empty:
-        """Give every lease named back; return when that is done."""
+        """Release all leases named in a recall request."""
         if request.session != self._client.session.id:
-            return meta.Empty()  # of a session before this one: nothing of it is left
+            return meta.Empty()  # an earlier session, of which no state remains
         if len(request.leases) == 1:
-            await self._give_back(request.leases[0].ino)
+            await self._release(request.leases[0].ino)
         else:
             async with open_tasks() as nursery:
                 for lease in request.leases:
-                    nursery.start_soon(self._give_back, lease.ino)
+                    nursery.start_soon(self._release, lease.ino)
         return meta.Empty()
 
-    async def _give_back(self, ino: int) -> None:
+    async def _release(self, ino: int) -> None:
         async with self._client.leases.recalled(ino) as inode:
             try:
                 await self._finish(inode)
@@ -52,7 +54,7 @@ class Recalls:
                     self._client.ownership.settle(inode.file)
 
     async def _finish(self, inode: Inode) -> None:
-        """End what was begun under the leases on an inode, then forget it."""
+        """Complete all work begun under an inode's leases, then invalidate the inode."""
         client, ino = self._client, inode.ino
         await client.queue.settled(ino)
         file = inode.file
@@ -61,7 +63,7 @@ class Recalls:
         if file is not None and inode.modes & Lease.WRITE:
             await self._flush(file)
             async with file.flush_lock:
-                pass  # attributes are being set under the lease: seen here, not by others
+                pass  # wait for a setattr that is visible locally but not yet to other clients
         await client.locks.settle(ino, client.deadline())
         if inode.modes & Lease.WRITE:
             client.locks.recalled(ino)
@@ -86,6 +88,6 @@ class Recalls:
                 await client.writeback.flush(file, client.deadline(), for_recall=True)
             except CfsError as error:
                 if not file.unclean:
-                    return  # lost, and said so
+                    return  # the data was lost, and the loss is already reported
                 _LOG.warning("recall_flush_failed", ino=file.ino, error=str(error))
                 await trio.sleep(RETRY_S)

@@ -1,29 +1,29 @@
-"""The leases of one client: their states, what leads from one to the next, the order of locks.
+"""The client's lease state machine, and the lock ordering.
 
-    state     what this client may do      granted READ  granted WRITE  recalled  answered  lost
-    NONE      ask the shard                READ          WRITE          RECALLED  -         NONE
-    READ      answer from what it knows    READ          WRITE          RECALLED  -         NONE
-    WRITE     change what it knows, too    WRITE         WRITE          RECALLED  -         NONE
-    RECALLED  end what it has begun        RECALLED      RECALLED       -         NONE      RECALLED
+    state     the client may               granted READ  granted WRITE  recalled  answered  lost
+    NONE      only call the shard          READ          WRITE          RECALLED  -         NONE
+    READ      serve from its cache         READ          WRITE          RECALLED  -         NONE
+    WRITE     also change cached state     WRITE         WRITE          RECALLED  -         NONE
+    RECALLED  finish work in progress      RECALLED      RECALLED       -         NONE      RECALLED
 
-Every step is a method here, and nothing else changes `Inode.modes` and `Inode.recall`. What is
-known of an inode counts in READ and WRITE, and in RECALLED until it is forgotten (`lost`), as long
-as the shard's session is trusted. A recall that is broken off leaves the lease as it is then.
+Each transition is a method here, and nothing else changes `Inode.modes` or `Inode.recall`. Cached
+state is valid in READ and WRITE, and in RECALLED until it is dropped (`lost`), as long as the
+shard's session is trusted. An interrupted recall leaves the lease as it is at that point.
 
-A shard may not have taken in yet that WRITE came back when the client wants it again: it asks for
-READ first (`returned`), which the shard grants only then.
+When the client wants a recalled WRITE lease again, the shard may not have processed its return yet.
+The client therefore requests READ first (`returned`), which the shard grants only afterwards.
 
-A lease that nobody wants back is given back when the client keeps too many: READ by `Session.part`,
-with a renewal; WRITE by `release`, as an operation in the shard's order, which `granted` takes back
-as long as it was not sent.
+The client also releases leases voluntarily when it holds too many: READ with a renewal
+(`Session.part`), WRITE as an ordered operation (`release`), which `granted` cancels if it has not
+been sent.
 
-The order of locks: a task that holds one may wait for those to its right, and for no others.
+Lock ordering: a task that holds one lock may wait only for those to its right.
 
-    to take a lease        a directory's turn (`delegation`), `File.acquiring`, the names lane
-    to give one back       `Inode.recall`, `File.flush_lock`, the data lane
+    acquiring a lease      `Inode.taking`, `File.acquiring`, the names lane
+    releasing a lease      `Inode.recall`, `File.flush_lock`, the data lane
 
-The names lane may wait for another client's recall, the data lane waits for nobody. A recall needs
-nothing of the first row, so two clients never wait for each other.
+The names lane may wait for a recall from another client; the data lane never does. A recall needs
+nothing from the first row, so two clients never deadlock.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ _LOG = structlog.get_logger()
 
 
 RETURNED_MAX = 65_536
-"""Recalled inodes remembered: the shard takes an answer in within milliseconds."""
+"""Maximum recalled inodes tracked; a shard processes a recall reply within milliseconds."""
 
 
 class State(enum.Enum):
-    """What this client may do with an inode."""
+    """The state of this client's lease on an inode."""
 
     NONE = "none"
     READ = "read"
@@ -62,7 +62,7 @@ class State(enum.Enum):
 
 
 class Step(enum.Enum):
-    """What happens to a lease."""
+    """An event that changes the state of a lease."""
 
     GRANTED_READ = "granted READ"
     GRANTED_WRITE = "granted WRITE"
@@ -87,11 +87,11 @@ NEXT: dict[State, dict[Step, State]] = {
         Step.LOST: State.RECALLED,
     },
 }
-"""The table above."""
+"""The lease state transitions, as in the module docstring."""
 
 
 def state_of(inode: Inode) -> State:
-    """Give the state of an inode's lease."""
+    """Return the state of an inode's lease."""
     if inode.recall is not None:
         return State.RECALLED
     if inode.modes & Lease.WRITE:
@@ -100,7 +100,7 @@ def state_of(inode: Inode) -> State:
 
 
 class Leases:
-    """The steps."""
+    """Performs the lease state transitions of one client."""
 
     def __init__(self, inodes: Inodes, session: Session, fences: Fences, limits: Limits) -> None:
         self._inodes = inodes
@@ -109,9 +109,9 @@ class Leases:
         self._limits = limits
         self._returned: OrderedDict[int, None] = OrderedDict()
         self._releases: dict[int, list[int]] = {}
-        """By shard, WRITE leases to give back."""
+        """WRITE leases waiting to be released, by shard."""
         self.let_go: Callable[[Iterable[int]], Awaitable[None]]
-        """Returns when nothing learnt of the inodes is cached below."""
+        """Callback that invalidates the kernel's cache of the given inodes."""
 
     # --- granted
 
@@ -128,15 +128,15 @@ class Leases:
             waiting.remove(inode.ino)
 
     def made(self, inode: Inode) -> None:
-        """Note an inode made here: its shard grants both leases when it makes it."""
+        """Record a locally created inode; its shard grants both leases when it creates it."""
         inode.made = True
         inode.modes = int(Lease.READ | Lease.WRITE)
 
-    # --- wanted back
+    # --- recalled
 
     @contextlib.asynccontextmanager
     async def recalled(self, ino: int) -> AsyncIterator[Inode]:
-        """Have an inode that the leader wants back, one recall at a time; the answer follows."""
+        """Hold an inode in the RECALLED state for the block, one recall at a time."""
         self._fences.close_ino(ino)
         inode = self._inodes[ino]
         inode.pins += 1
@@ -153,35 +153,35 @@ class Leases:
             inode.pins -= 1
 
     def returned(self, inode: Inode) -> None:
-        """Note that a WRITE lease goes back to a recall: the shard has yet to take that in."""
+        """Record that a recalled WRITE lease was returned but the shard may not know yet."""
         self._returned[inode.ino] = None
         self._returned.move_to_end(inode.ino)
         if len(self._returned) > RETURNED_MAX:
             self._returned.popitem(last=False)
 
     def is_returned(self, inode: Inode) -> bool:
-        """Tell whether the shard may not have taken in yet that a lease came back."""
+        """Return whether the shard may not yet have processed a lease's return."""
         return inode.ino in self._returned
 
     def taken_in(self, inode: Inode) -> None:
-        """Note that it has: it grants READ again."""
+        """Record that the shard has processed a lease's return."""
         self._returned.pop(inode.ino, None)
 
-    # --- gone
+    # --- lost or released
 
     def lost(self, inode: Inode) -> None:
-        """Note that nothing is held any more; what is known does not count: see `Cache.forget`."""
+        """Clear an inode's lease modes, which invalidates its cache; see `Cache.forget`."""
         before = state_of(inode)
         inode.modes = 0
         inode.epoch = next(self._inodes.epochs)
         assert state_of(inode) is NEXT[before][Step.LOST]
 
     def release(self, ino: int) -> None:
-        """Give a WRITE lease back under which nothing is to be stored, with the next `send`."""
+        """Schedule a WRITE lease without uncommitted changes for release by the next `send`."""
         self._releases.setdefault(shard_of(Ino(ino)), []).append(ino)
 
     def send(self, nursery: trio.Nursery) -> None:
-        """Send what `release` gathered."""
+        """Send the scheduled lease releases to the shards."""
         releases, self._releases = self._releases, {}
         for shard, inos in releases.items():
             nursery.start_soon(self._send, shard, tuple(inos))

@@ -1,13 +1,14 @@
-"""What own changes that are under way may have changed already.
+"""Tracks the cached state that this client's in-flight mutations may have changed.
 
-A change takes effect before its answer is here: others can see it by then, and its own client,
-which a shard recalls nothing from, must not go on seeing what was before. So from when a change is
-sent until its answer is taken in what it touches is not answered from the cache: names, absent ones
-too, listings of their directories, attributes; and nothing is carried out ahead of the shard on
-what it names or ends. (On nothing at all while it may end what this client does not know: a name
-that others have changed may lead to a directory delegated to this client.) What is known stays
-where it is: it counts again when the change was refused, and the answer to one that took effect
-replaces it. Bounded by the operations under way.
+A mutation takes effect before its reply arrives. Other clients can see it by then, and the sender,
+whose leases the shard does not recall, must not keep seeing the old state. So from sending until
+the reply is processed, the affected entries (negative ones too), directory listings and attributes
+are not served from the cache, and no local operation runs on inodes that the mutation names or may
+delete. If it may delete an unknown inode, all local operations are blocked: an entry changed by
+another client may refer to a directory delegated to this one.
+
+The cached state is hidden, not dropped. It is valid again if the mutation is refused, and is
+replaced by the reply otherwise. Memory is bounded by the number of in-flight operations.
 """
 
 from __future__ import annotations
@@ -24,44 +25,44 @@ from cfs.fs.client.shards.lane import Lane
 
 
 class Touched(msgspec.Struct, frozen=True):
-    """What an operation changes, as far as it is known before its answer."""
+    """The entries and inodes that an operation changes, as far as known before its reply."""
 
     names: tuple[tuple[int, bytes], ...] = ()
-    """(directory, name)."""
+    """The changed directory entries, as (directory, name) pairs."""
     inos: tuple[int, ...] = ()
     """Inodes whose attributes change."""
     kept: tuple[int, ...] = ()
-    """Those on which nothing may be put in line meanwhile: what it names, what it may end."""
+    """Inodes that the operation names or may delete; nothing may be queued on them."""
     ends: tuple[tuple[int, bytes], ...] = ()
-    """Names of which it may end what they lead to."""
+    """Directory entries whose inodes the operation may delete."""
 
 
 class Touching(Protocol):
-    """What is asked of the `Holder` of leases."""
+    """The methods of the lease `Holder` that this module needs."""
 
     def touched(self, op: Any) -> Touched:
-        """Tell what an operation changes."""
+        """Return the directory entries and inodes that an operation changes."""
         ...
 
     async def begins(self, inos: Sequence[int]) -> None:
-        """Drop the attributes that a kernel has of what a change is about to touch."""
+        """Drop the kernel's cached attributes of inodes that are about to change."""
         ...
 
 
 class Underway:
-    """What is touched by changes under way, counted: names here, inodes at themselves."""
+    """Reference counts of the entries and inodes affected by in-flight mutations."""
 
     def __init__(self, inodes: Inodes) -> None:
         self.names: dict[tuple[int, bytes], int] = {}
         self.ends: dict[tuple[int, bytes], int] = {}
         self.bars = 0
-        """How many times an inode is barred now; see `Inode.barred`."""
+        """Total number of blocks on queueing, summed over `Inode.barred`."""
         self._inodes = inodes
         self.known: Callable[[int, bytes], tuple[int, bool]] = _unknown
-        """See `touched_by`; of this moment."""
+        """Resolves a directory entry from the current cache; see `touched_by`."""
 
     def in_the_way(self, inos: Sequence[int]) -> bool:
-        """Tell whether a change on its way concerns one of these inodes, or may end it."""
+        """Return whether an in-flight mutation involves or may delete any of the inodes."""
         for inode in map(self._inodes.get, inos):
             if inode is not None and inode.barred:
                 return True
@@ -74,9 +75,10 @@ class Underway:
     async def answer(
         self, lane: Lane, op: Any, touched: Touched, holder: Touching, deadline: float
     ) -> tuple[int, meta.OpResult]:
-        """Send an operation and give its answer, as `Lane.answer`.
+        """Send an operation and return its result, hiding affected cache state meanwhile.
 
-        The caller takes it in before it waits for anything: then what it touches is told again.
+        The state is served again on return, so the caller must apply the reply before its next
+        await. Raises as `Lane.answer`.
         """
         self.begin(touched)
         waiting = None
@@ -92,7 +94,7 @@ class Underway:
                 waiting.told = lambda _: self.end(touched)
 
     def begin(self, touched: Touched) -> None:
-        """Hide what an operation that is about to be sent touches."""
+        """Hide the cached state affected by an operation that is about to be sent."""
         for name in touched.names:
             self.names[name] = self.names.get(name, 0) + 1
         for ino in touched.inos:
@@ -103,7 +105,7 @@ class Underway:
         self.ending(touched.ends)
 
     def end(self, touched: Touched) -> None:
-        """End `begin`: the answer was taken in, or nothing was sent."""
+        """Stop hiding cached state, after the reply has arrived or if nothing was sent."""
         _count_down(self.names, touched.names)
         for ino in touched.inos:
             inode = self._inodes[ino]
@@ -113,7 +115,7 @@ class Underway:
         self.ended(touched.ends)
 
     def begin_bar(self, inos: Collection[int]) -> None:
-        """Let nothing be put in line on these inodes."""
+        """Block the queueing of operations on these inodes."""
         self.bars += len(inos)
         for ino in inos:
             inode = self._inodes[ino]
@@ -121,7 +123,7 @@ class Underway:
             inode.barred += 1
 
     def end_bar(self, inos: Collection[int]) -> None:
-        """End `begin_bar`."""
+        """Allow operations on these inodes to be queued again."""
         self.bars -= len(inos)
         for ino in inos:
             inode = self._inodes[ino]
@@ -129,28 +131,28 @@ class Underway:
             inode.barred -= 1
 
     def ending(self, ends: Iterable[tuple[int, bytes]]) -> None:
-        """Note that what these names lead to may end."""
+        """Mark directory entries whose inodes an in-flight operation may delete."""
         for name in ends:
             self.ends[name] = self.ends.get(name, 0) + 1
 
     def ended(self, ends: Iterable[tuple[int, bytes]]) -> None:
-        """End `ending`."""
+        """Unmark directory entries that `ending` marked as being deleted."""
         _count_down(self.ends, ends)
 
 
-def touched_by(op: Any, known: Callable[[int, bytes], tuple[int, bool]]) -> Touched:
-    """Tell what an operation touches.
+def touched_by(op: Any, resolve: Callable[[int, bytes], tuple[int, bool]]) -> Touched:
+    """Return the directory entries and inodes that an operation changes.
 
-    `known` gives the inode that a name leads to, or 0, and whether it may end with that name: so
-    may what is not known.
+    `resolve` returns an entry's inode, or 0, and whether removing the entry may delete the inode,
+    which is assumed for uncached entries.
     """
     row = OPERATIONS[type(op)]
     names, ends = row.names(op), row.ends(op)
-    kept = dict.fromkeys([*row.changes(op), *(parent for parent, _ in names)])
-    found = {name: known(*name) for name in names}
-    touched = dict.fromkeys([*kept, *(ino for ino, _ in found.values() if ino)])
-    kept |= dict.fromkeys(found[name][0] for name in ends if all(found[name]))
-    return Touched(names, tuple(touched), tuple(kept), ends)
+    blocked = dict.fromkeys([*row.changes(op), *(parent for parent, _ in names)])
+    resolved = {name: resolve(*name) for name in names}
+    touched = dict.fromkeys([*blocked, *(ino for ino, _ in resolved.values() if ino)])
+    blocked |= dict.fromkeys(resolved[name][0] for name in ends if all(resolved[name]))
+    return Touched(names, tuple(touched), tuple(blocked), ends)
 
 
 def _unknown(_parent: int, _name: bytes) -> tuple[int, bool]:

@@ -31,7 +31,7 @@ def depends_on(op: Any, failed: Any) -> bool:
 
 
 def describe(op: Any) -> str:
-    """Name an operation for the log, with the directory entries and inodes that it concerns."""
+    """Describe an operation for the log, with its directory entries and inodes."""
     row = OPERATIONS[type(op)]
     names = " -> ".join(f"{name!r} in directory {parent}" for parent, name in row.names(op))
     inode = f"inode {op.ino}" if getattr(op, "ino", 0) else ""

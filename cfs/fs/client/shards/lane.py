@@ -1,25 +1,25 @@
-"""Numbers the mutations of one session in one shard, batches them, repeats them until answered.
+"""Lanes: queues that sequence, batch and retry a session's mutations in one shard.
 
-A shard has two lanes. *names* carries what may have to wait for another client's recall; *data*
-carries commits and size changes of files whose WRITE lease is held here, which never wait for
-anybody. So a flush that somebody's operation waits for is never behind an operation that waits for
-somebody. Both share one numbering.
+Each shard has two lanes, which share one sequence. The *names* lane carries operations that may
+wait for a recall from another client. The *data* lane carries commits and size changes of files
+that this client has write-leased, which never wait for other clients. So a flush that another
+client waits for is never stuck behind an operation that waits for another client.
 
-While a batch is on its way the next ones gather behind it; when it stalls (a recall), they go past
-it: operations issued at the same time have no order among them, and whoever needs one waits for
-the first before issuing the second. On the data lane nothing overtakes: size and bytes of a file
-are applied in the order they were given. A number, once sent, is repeated until it is answered,
-also when its caller gave up: no number is ever left open.
+While a batch is in flight, the next one accumulates. If a batch in the names lane stalls on a
+recall, later batches overtake it: concurrent operations are unordered, and a caller that needs an
+order waits for one before issuing the next. The data lane is strictly FIFO, so a file's size and
+data are applied in order. Once sent, a sequence number is retried until it gets a result, even if
+the caller gave up, so the sequence has no gaps.
 
-*Chained* operations are those already reported as done (`queue`). They travel apart from others,
-and the shard skips the rest of a request behind the first one that it refuses. The lane then fails
-the operations that depend on the refused one (`dependencies`) and sends the others again, in order,
-under new numbers. If the session expired in between, all that were queued under the lost leases
-fail together, so that a prefix remains, as after a crash. Only chained operations may be *lazy*:
-sent when a batch is full, when somebody waits (`hurry`), or after a moment.
+*Chained* operations are those already acknowledged to the application (`queue`). They are batched
+separately, and the shard skips the rest of a request after the first one that it refuses. The lane
+then fails the operations that depend on the refused one (`dependencies`) and resends the others, in
+order, with new sequence numbers. If the session expired in between, all operations queued under the
+lost leases fail together, so that a prefix remains, as after a crash. Only chained operations may
+be *lazy*: sent when a batch is full, when a caller waits (`hurry`), or after a short delay.
 
-When a whole request is refused, its operations are repeated one at a time under the same numbers,
-so the refusal reaches only the operation that caused it.
+When a whole request is refused, its operations are retried one at a time with the same sequence
+numbers, so the error reaches only the operation that caused it.
 """
 
 from __future__ import annotations
@@ -52,47 +52,47 @@ from cfs.fs.client.shards.dependencies import depends_on, describe
 from cfs.fs.client.shards.shapes import checked
 from cfs.net.tasks import try_start
 
-OPEN_CODES = frozenset(
+TRANSIENT_CODES = frozenset(
     kind.code for kind in (Retryable, NotLeader, StaleEpoch, Unavailable, Locked, SessionExpired)
 )
-"""Refusals that are no answer: the operation did not take effect, and its number stays open."""
+"""Transient errors: the operation had no effect and is retried with its sequence number."""
 PAUSE_MIN_S = 0.005
 PAUSE_MAX_S = 0.2
-"""Between attempts at what was refused for the moment."""
+"""Maximum backoff between retries after a transient error."""
 
 Send = Callable[[meta.Mutate], Awaitable[meta.MutateReply]]
 
 
 class Numbers:
-    """The numbering of one session in one shard."""
+    """The mutation sequence numbers of one session in one shard."""
 
     __slots__ = ("_open", "held", "next")
 
     def __init__(self, first: int = 1) -> None:
         self.next = first
         self.held = False
-        """Nothing is to be numbered: another process may go on with the session."""
+        """Whether numbering is suspended because another process may take over the session."""
         self._open: dict[int, None] = {}
 
     @property
     def open(self) -> bool:
-        """Tell whether answers are missing."""
+        """Whether any batch is still awaiting its reply."""
         return bool(self._open)
 
     def take(self, count: int) -> tuple[int, int]:
-        """Take `count` numbers; give the first, and that below which all are answered."""
+        """Allocate `count` sequence numbers; return the first, and the lowest outstanding one."""
         first = self.next
         self.next += count
         self._open[first] = None
         return first, next(iter(self._open))
 
     def answered(self, first: int) -> None:
-        """Say that the batch that began at `first` is answered."""
+        """Mark the batch that starts at sequence number `first` as completed."""
         del self._open[first]
 
 
 class Waiting:
-    """An operation and, later, its answer."""
+    """A queued or in-flight operation and, once it completes, its result."""
 
     __slots__ = (
         "abandoned", "at", "chained", "done", "error", "inos", "op", "result", "size", "told",
@@ -106,33 +106,33 @@ class Waiting:
         self.chained = chained
         self.told = told
         self.inos: tuple[int, ...] = ()
-        """What it concerns, if it was shown as done: see `queue`."""
+        """The inodes affected by a locally acknowledged operation; see `queue`."""
         self.done = trio.Event()
         self.abandoned = False
         self.withdrawn = False
-        """It was never sent, and will not be."""
+        """Whether the operation was removed from the lane before it was sent."""
         self.unleased = False
-        """The session expired while it was waiting: the leases that it relied on are gone."""
+        """Whether the session, and so the operation's leases, expired while it was pending."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
-        """Why it failed without an answer. Set ahead of `settle` when a dependency fails."""
+        """An error without a shard result; set before `settle` when a dependency fails."""
         self.size = OPERATIONS[type(op)].weight(op)
 
     def settle(self) -> None:
-        """Say that the answer is here."""
+        """Mark the operation as completed and run its callback."""
         self.done.set()
         if self.told is not None:
             self.told(self)
 
     @property
     def over(self) -> bool:
-        """Whether it can have no effect from now on."""
+        """Whether the operation has completed or was withdrawn, so has no further effect."""
         return self.withdrawn or self.done.is_set()
 
     @property
     def failure(self) -> CfsError | None:
-        """The error it was answered with, if it was."""
+        """The error with which the operation failed, if any."""
         if self.error is not None or self.result is None or self.result.error is None:
             return self.error
         return from_wire(self.result.error)
@@ -163,8 +163,8 @@ class Lane:
         self._abandoned = abandoned
         self._queue: deque[Waiting] = deque()
         self._sent_at: dict[int, float] = {}
-        self._unanswered: set[Waiting] = set()
-        """What was sent."""
+        self._in_flight: set[Waiting] = set()
+        """Operations that have been sent and await a reply."""
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -177,7 +177,7 @@ class Lane:
         lazy: bool = False,
         told: Callable[[Waiting], None] | None = None,
     ) -> Waiting:
-        """Put an operation in line; `answer` gives its answer, `told` is called with it."""
+        """Queue an operation; get its result from `answer` or through the `told` callback."""
         waiting = Waiting(op, chained=chained, told=told)
         self._queue.append(waiting)
         if not lazy:
@@ -189,25 +189,25 @@ class Lane:
 
     @property
     def may_be_passed(self) -> bool:
-        """Tell whether nothing here was shown as done, or given up: all has its caller waiting."""
-        return not any(w.chained or w.abandoned for w in chain(self._unanswered, self._queue))
+        """Whether a journal record may bypass the lane: every operation has a waiting caller."""
+        return not any(w.chained or w.abandoned for w in chain(self._in_flight, self._queue))
 
     def session_expired(self) -> None:
         """Note that the leases under which the waiting operations were issued are gone."""
-        for waiting in chain(self._unanswered, self._queue):
+        for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
 
     def hurry(self) -> None:
-        """Send what is in line without waiting for more."""
+        """Send the queued operations without waiting to fill a batch."""
         self._urgent = bool(self._queue)
         self._ready.set()
 
     async def answer(self, waiting: Waiting, *, deadline: float) -> tuple[int, meta.OpResult]:
-        """Wait until an operation was applied, exactly once; give (applied index, result).
+        """Wait until an operation is applied exactly once; return (applied index, result).
 
-        Raises the operation's own error; DeadlineExceeded past `deadline`: not applied when it was
-        still queued here, unknown otherwise. Cancellation leaves it to take effect or not. An
-        operation that takes effect when nobody waits for it any more is told to `abandoned`.
+        Raises the operation's error, or DeadlineExceeded after `deadline`. After a timeout or
+        cancellation, an operation that was still queued is not applied; otherwise its outcome is
+        unknown. If it takes effect later, the `abandoned` callback is called.
         """
         try:
             with trio.move_on_at(deadline):
@@ -221,13 +221,13 @@ class Lane:
             raise waiting.error
         if waiting.result is None:
             op = type(waiting.op).__name__
-            raise DeadlineExceeded(f"{op}: shard {self._shard} gave no answer")
+            raise DeadlineExceeded(f"{op}: timed out waiting for shard {self._shard}")
         if waiting.result.error is not None:
             raise from_wire(waiting.result.error)
         return waiting.at, waiting.result
 
     def resume(self) -> None:
-        """Send what was put in line while nothing was numbered."""
+        """Send the operations that were queued while the session was suspended."""
         self._pump()
 
     def _pump(self) -> None:
@@ -268,8 +268,8 @@ class Lane:
             self._urgent = False
         return batch
 
-    async def _gather(self) -> None:
-        """Let lazy operations gather."""
+    async def _linger(self) -> None:
+        """Wait briefly so that lazy operations can fill a batch."""
         if self._urgent or len(self._queue) >= self._limits.batch_ops:
             return
         self._ready = trio.Event()
@@ -278,7 +278,7 @@ class Lane:
 
     async def _run(self) -> None:
         if not self._overtake:
-            await self._gather()
+            await self._linger()
         self._sent_at.pop(0, None)
         while self._queue and not self._numbers.held:
             batch = self._take()
@@ -286,23 +286,23 @@ class Lane:
                 break
             first, acked = self._numbers.take(len(batch))
             self._sent_at[first] = trio.current_time()
-            self._unanswered.update(batch)
+            self._in_flight.update(batch)
             try:
-                await self._answer(batch, first, acked)
+                await self._send_batch(batch, first, acked)
             finally:
-                self._unanswered.difference_update(batch)
+                self._in_flight.difference_update(batch)
                 self._numbers.answered(first)
                 del self._sent_at[first]
             if self._sent_at:
                 break
             if self._queue and not self._overtake:
                 self._sent_at[0] = trio.current_time()
-                await self._gather()
+                await self._linger()
                 self._sent_at.pop(0, None)
         self._pump()
 
-    async def _answer(self, batch: list[Waiting], first: int, acked: int) -> None:
-        """Send a batch until all of it is answered; a rest refused for now keeps its numbers."""
+    async def _send_batch(self, batch: list[Waiting], first: int, acked: int) -> None:
+        """Send a batch until every operation has a result; retries keep their numbers."""
         pause_s = PAUSE_MIN_S
         done, step = 0, len(batch)
         skipped: list[Waiting] = []
@@ -317,9 +317,9 @@ class Lane:
                 step = 1
                 continue
             before = done
-            for waiting, given in zip(part, reply.results, strict=False):
-                result = checked(waiting.op, given, self._shard)
-                if result.error is not None and result.error[0] in OPEN_CODES:
+            for waiting, received in zip(part, reply.results, strict=False):
+                result = checked(waiting.op, received, self._shard)
+                if result.error is not None and result.error[0] in TRANSIENT_CODES:
                     break
                 done += 1
                 if result.error == SKIPPED:
@@ -343,7 +343,7 @@ class Lane:
             self._abandoned(waiting.op)
 
     async def _send_part(self, part: list[Waiting], first: int, acked: int) -> meta.MutateReply:
-        """Send operations. Raises the error of one that is not sent because a dependency failed."""
+        """Send operations in one request, or raise the first one's dependency error."""
         if part[0].error is not None:
             raise part[0].error
         request = meta.Mutate(
@@ -357,7 +357,7 @@ class Lane:
         return await self._send(request)
 
     def _fail(self, waiting: Waiting, error: CfsError, behind: list[Waiting]) -> None:
-        """Answer an operation with an error that does not say whether it took effect."""
+        """Fail an operation with an error that leaves its outcome unknown."""
         if waiting.error is None:
             waiting.error = error
             self._fail_dependents(waiting, behind)
@@ -385,7 +385,7 @@ class Lane:
 
 
 class Follow:
-    """An operation on a file's attributes that may go in one round with the file's commit."""
+    """A `SetAttr` that may share a round trip with the file's commit."""
 
     __slots__ = ("_lane", "_waiting", "op")
 
@@ -396,16 +396,16 @@ class Follow:
 
     @property
     def begun(self) -> bool:
-        """Tell whether it is in line already."""
+        """Whether the operation has been queued."""
         return self._waiting is not None
 
     def begin(self, lane: Lane) -> None:
-        """Put it in line, once."""
+        """Queue the operation, unless it is already queued."""
         if self._waiting is None:
             self._lane, self._waiting = lane, lane.enqueue(self.op)
 
     async def answer(self, deadline: float) -> tuple[int, meta.OpResult]:
-        """Give its answer, as `Lane.answer`. Call after `begin`."""
+        """Wait for the operation's result, like `Lane.answer`. Call after `begin`."""
         assert self._lane is not None
         assert self._waiting is not None
         return await self._lane.answer(self._waiting, deadline=deadline)

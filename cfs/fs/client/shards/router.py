@@ -1,4 +1,4 @@
-"""What a client knows of the cluster's groups, and its calls to their leaders."""
+"""Routes a client's calls to the leaders of the cluster's Raft groups."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ STALE_REMEDY = (
 
 
 class Router:
-    """Calls the leader of a group."""
+    """Finds and calls the leader of a Raft group."""
 
     def __init__(self, calls: EagerCalls, view: MapView, limits: Limits) -> None:
         self._calls = calls
         self._view = view
         self._limits = limits
-        self._told_stale = False
+        self._logged_stale = False
         self._leaders = Leaders(
             self._call, self.voters, attempt_s=limits.attempt_s, refresh=self._refresh
         )
@@ -39,44 +39,44 @@ class Router:
         self.forget = self._leaders.forget
 
     def site(self) -> int:
-        """Give the number of this cluster's site."""
+        """Return this cluster's site number."""
         return self._view.map.site
 
     def shards(self) -> int:
-        """Give the number of shards."""
+        """Return the number of metadata shards."""
         return self._view.map.shard_count
 
     def level(self) -> int:
-        """Give the cluster's level: what may be said to it; see `cfs.core.levels`."""
+        """Return the cluster's feature level; see `cfs.core.levels`."""
         return self._view.map.level
 
     def leader(self, group: int) -> int | None:
-        """Give the node that answered last for `group`."""
+        """Return the last known leader of `group`."""
         return self._leaders.known.get(group)
 
     async def call_node(self, node: int, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Call one node once."""
+        """Call a specific node, without retries."""
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
-    def start_call(self, node: int, method: str, request: Any, told: Told) -> None:
-        """Call one node once, without waiting: see `EagerCalls`."""
-        self._calls.start_call(node, method, request, told, timeout_s=self._limits.attempt_s)
+    def start_call(self, node: int, method: str, request: Any, on_reply: Told) -> None:
+        """Start a call to a specific node, without retries or waiting; see `EagerCalls`."""
+        self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
     async def _call(self, node: int, method: str, request: Any, timeout_s: float) -> Any:
         try:
             reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
-        except Revoked as error:  # nobody waits for that
+        except Revoked as error:  # permanent, so do not retry
             raise Refused(str(error), reason="revoked") from error
         except Refused as error:
-            if error.is_foreign_session and not self._told_stale:
-                self._told_stale = True
+            if error.is_foreign_session and not self._logged_stale:
+                self._logged_stale = True
                 _LOG.error("mount_stale", error=str(error), remedy=STALE_REMEDY)
             raise
         return reply
 
     def voters(self, group: int) -> Sequence[int]:
-        """Return the voters of a group, as the map has them."""
+        """Return the voters of a Raft group according to the cluster map."""
         groups = self._view.map.groups
         if group < len(groups) and groups[group].group == group:
             return groups[group].voters
@@ -91,7 +91,7 @@ class Router:
 
 
 async def new_session(router: Router, name: str, *, deadline: float) -> int:
-    """Ask the root group for a session id that was never given before."""
+    """Request a new, unique session id from the root group."""
     reply = await router.ask(
         ROOT_GROUP, "root.session", root.NewSession(client=name), deadline=deadline
     )

@@ -1,16 +1,15 @@
-"""The client's session with each shard: opened, renewed, reasserted; how long leases are trusted.
+"""Opens, renews and reasserts the client's session with each shard.
 
-Trust in a shard's leases ends `term_ms` after the *sending* of the last acknowledged renewal, by
-this process's monotonic clock: always earlier than the leader gives them away. Past it every
+A shard's leases are *trusted* until `term_ms` after the last acknowledged renewal was *sent*, by
+this process's monotonic clock. That is always before the leader revokes them. Afterwards every
 operation waits until the session is renewed.
 
-A new leader is told what is held (reassertion). When a leader has given the session's leases away,
-everything learnt from the shard is dropped, and the session begins anew with nothing; the
-numbering of mutations goes on. Replies that cross an opening are kept out of the caches by the
-shard's fence.
+The client reasserts its leases to a new leader. If a leader has expired the session, all state
+cached from the shard is dropped and the session restarts without leases; mutation sequence numbers
+continue. The shard's fence keeps replies that race with a reopening out of the caches.
 
-Leases are given back lazily, with the next renewal; READ leases that the cache pushed out when the
-trust of that moment has ended: a kernel below caches no longer than that.
+Leases are released lazily, with the next renewal. The READ lease of an evicted inode is kept until
+the trust period current at eviction ends, because the kernel may cache the inode that long.
 """
 
 from __future__ import annotations
@@ -39,9 +38,9 @@ _LOG = structlog.get_logger()
 
 GOODBYE_S = 2.0
 ADOPTED_S = 3.0
-"""Taken for the term of a session that another process opened, until it is known."""
+"""Lease term assumed for a session taken over from another process, until it is known."""
 DROPS_MAX = 4096
-"""Leases given back in one renewal."""
+"""Maximum leases released in one renewal."""
 
 
 class Session:
@@ -60,10 +59,10 @@ class Session:
         self._nursery: trio.Nursery | None = None
         self._reasserting: set[int] = set()
         self._numberings: dict[int, Numbers] = {}
-        self._over = False
+        self._stopped = False
 
     async def start(self, nursery: trio.Nursery, session: int) -> None:
-        """Begin to renew. `session` is an id that `root.session` gave and nobody else uses."""
+        """Start renewing the session; `session` is an unshared id from `root.session`."""
         self.id = session
         self._nursery = nursery
         nursery.start_soon(self._renew_forever)
@@ -71,41 +70,41 @@ class Session:
     # --- trust
 
     def trusted(self, shard: int) -> bool:
-        """Tell whether leases in `shard` count at this moment."""
+        """Return whether the leases in `shard` are currently valid."""
         state = self._shards.get(shard)
         return state is not None and trio.current_time() < state.trust_until
 
     def trust_left_s(self, shard: int) -> float:
-        """Give the seconds that leases in `shard` still count without another renewal."""
+        """Return how many seconds the leases in `shard` stay valid without a renewal."""
         state = self._shards.get(shard)
         return 0.0 if state is None else max(0.0, state.trust_until - trio.current_time())
 
     def silent_s(self) -> float:
-        """Give for how long leases have not been renewed that were to be; 0.0: all are."""
+        """Return how many seconds the most overdue shard session has been expired, or 0.0."""
         ends = [s.trust_until for s in self._shards.values() if s.trust_until > -math.inf]
         return max(0.0, trio.current_time() - min(ends, default=math.inf))
 
     def keeps_removed(self, ino: int) -> bool:
-        """Tell whether an inode goes to the trash when it is removed; current while trusted."""
+        """Return whether a removed inode goes to the trash; accurate while leases are valid."""
         state = self._shards.get(shard_of(Ino(ino)))
         return state is not None and state.trash
 
     def known(self, shard: int) -> ShardSession | None:
-        """Give the session in a shard, if the shard is in use."""
+        """Return the session state for a shard, if the shard is in use."""
         return self._shards.get(shard)
 
     def is_full(self, shard: int) -> bool:
-        """Tell whether the shard's disks were full when it last answered."""
+        """Return whether the shard's disks were full as of its last reply."""
         state = self._shards.get(shard)
         return state is not None and state.full
 
     def check_space(self, shard: int) -> None:
-        """Raise ENOSPC if the shard is full; call before acknowledging what it must store."""
+        """Raise ENOSPC if the shard is full; call before acknowledging a change locally."""
         if self.is_full(shard):
             raise FsError(errno.ENOSPC, f"the metadata disks of shard {shard} are full")
 
     async def ensure(self, shard: int, deadline: float) -> ShardSession:
-        """Return once leases in `shard` are trusted. Raises DeadlineExceeded."""
+        """Open or renew the session until its leases are valid. Raises DeadlineExceeded."""
         state = self._shards.get(shard) or self._enter(shard)
         while trio.current_time() >= state.trust_until:
             with trio.move_on_at(deadline) as scope:
@@ -114,20 +113,20 @@ class Session:
                 raise DeadlineExceeded(f"shard {shard}: the session was not renewed in time")
         return state
 
-    # --- from one process to the next: `handover`
+    # --- handover between processes
 
     def hold(self) -> bool:
-        """Stop numbering and renewing; False, and no change, while answers are missing."""
+        """Suspend mutations and renewals, or return False if replies are outstanding."""
         if any(numbers.open for numbers in self._numberings.values()):
             return False
-        self._over = True
+        self._stopped = True
         for numbers in self._numberings.values():
             numbers.held = True
         return True
 
     def go_on(self) -> None:
-        """Undo `hold`: what was learnt counts again when the session is renewed."""
-        self._over = False
+        """Resume a suspended session; the cache is valid again after the next renewal."""
+        self._stopped = False
         for shard, numbers in self._numberings.items():
             numbers.held = False
             state = self._shards[shard]
@@ -136,26 +135,26 @@ class Session:
         self.renew_now()
 
     def numbering(self) -> dict[int, int]:
-        """Give the next number in every shard in use."""
+        """Return the next sequence number for each shard in use."""
         return {shard: numbers.next for shard, numbers in self._numberings.items()}
 
     def adopt(self, numbering: dict[int, int]) -> None:
-        """Go on numbering where another process stopped, and connect the session again."""
+        """Continue another process's sequence numbers and reassert its session."""
         for shard, number in numbering.items():
             state = self._enter(shard, Numbers(number))
-            state.term_s = ADOPTED_S  # opened before: what is pinned is to be said again
+            state.term_s = ADOPTED_S  # marks it as already open, so pins are reasserted
             self._reassert(state)
 
     # --- requests
 
     async def read(self, shard: int, method: str, request: Any, *, deadline: float) -> Any:
-        """Ask a shard; opens the session where the leader wants it."""
+        """Send a read request to a shard, reopening the session if the leader requires it."""
         await self._queue.before_read(request, deadline)
         await self.ensure(shard, deadline)
-        return await self._ask(shard, method, request, deadline)
+        return await self._call(shard, method, request, deadline)
 
     async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
-        """Apply an operation exactly once, after all in line; give (applied index, result)."""
+        """Apply an operation exactly once, after the queue; return (applied index, result)."""
         touched = self._holder.touched(op)
         async with self._queue.alone(op, touched, deadline):
             state = self._shards.get(shard)
@@ -165,38 +164,38 @@ class Session:
             return await underway.answer(state.names, op, touched, self._holder, deadline)
 
     def trusted_lane(self, shard: int) -> Lane | None:
-        """Give the lane `data_lane` gives, if leases in the shard count at this moment."""
+        """Return the shard's data lane if its leases are currently valid."""
         state = self._shards.get(shard)
         return state.data if state and trio.current_time() < state.trust_until else None
 
     async def data_lane(self, shard: int, deadline: float) -> Lane:
-        """Give the lane of operations that never wait for recalls, once the shard is trusted."""
+        """Return the lane for operations that never wait for recalls, once leases are valid."""
         return (await self.ensure(shard, deadline)).data
 
-    # --- giving back
+    # --- releasing leases
 
     def drop(self, ino: int, modes: int) -> None:
-        """Give volatile modes on `ino` back, with the next renewal."""
+        """Release volatile lease modes on `ino` with the next renewal."""
         self._fences.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | modes
 
     def part(self, ino: int) -> None:
-        """Give READ on `ino` back when its trust of now has ended: a kernel may cache so long."""
+        """Release the READ lease on `ino` once the kernel's cache of it has timed out."""
         self._fences.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.parting[ino] = state.trust_until
 
     def drop_pin(self, ino: int) -> None:
-        """Give the OPEN pin of `ino` back, with the next renewal."""
+        """Release the OPEN pin of `ino` with the next renewal."""
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | Lease.OPEN
 
     def keep(self, ino: int, modes: int) -> None:
-        """Take back a `drop` that was not sent yet: the modes were granted again."""
+        """Cancel an unsent lease release because the modes were granted again."""
         state = self._shards.get(shard_of(Ino(ino)))
         if state is None:
             return
@@ -219,7 +218,7 @@ class Session:
             while True:
                 deadline = trio.current_time() + self._limits.patience_s
                 try:
-                    reply = await self._ask(shard, "meta.mutate", request, deadline)
+                    reply = await self._call(shard, "meta.mutate", request, deadline)
                 except DeadlineExceeded:
                     _LOG.warning("mutation_repeat", shard=shard, seq=request.first_seq)
                 else:
@@ -247,7 +246,7 @@ class Session:
         self._shards[shard] = state
         return state
 
-    async def _ask(self, shard: int, method: str, request: Any, deadline: float) -> Any:
+    async def _call(self, shard: int, method: str, request: Any, deadline: float) -> Any:
         group = group_of(ShardId(shard))
         state = self._shards[shard]
         while True:
@@ -262,7 +261,7 @@ class Session:
     async def _open(
         self, state: ShardSession, deadline: float, seen: float, *, expired: bool = False
     ) -> None:
-        """Open or reassert, unless that was done since `seen` was read."""
+        """Open or reassert the session, unless it was renewed since `seen` was read."""
         async with state.opening:
             if state.trust_until != seen and trio.current_time() < state.trust_until:
                 return
@@ -294,7 +293,7 @@ class Session:
         return [Held(ino, modes) for ino, modes in held.items()]
 
     def _pins_in_use(self, state: ShardSession) -> list[int]:
-        """List the pins of closed files that operations in line still need; see `queue`."""
+        """Return the pins of closed files that queued operations still need; see `queue`."""
         pins = (ino for ino, modes in state.drops.items() if modes & Lease.OPEN)
         return [ino for ino in pins if self._queue.concerns(ino)]
 
@@ -326,7 +325,7 @@ class Session:
     def renew_now(self) -> None:
         """Start one round of renewals, one call to each node that leads shards in use."""
         assert self._nursery is not None
-        if self._over:
+        if self._stopped:
             return
         by_node: dict[int, list[ShardSession]] = {}
         for state in self._shards.values():
@@ -341,24 +340,24 @@ class Session:
             self._nursery.start_soon(self._renew, node, states)
 
     async def end(self) -> None:
-        """Say goodbye in every shard, so that nobody waits for this session; best effort."""
-        self._over = True
+        """End the session in every shard, best effort, so other clients need not await expiry."""
+        self._stopped = True
         by_node: dict[int, list[int]] = {}
         for state in self._shards.values():
             node = self._router.leader(group_of(ShardId(state.shard)))
             if node is not None and state.term_s:
                 by_node.setdefault(node, []).append(state.shard)
 
-        async def say(node: int, shards: list[int]) -> None:
+        async def send_end(node: int, shards: list[int]) -> None:
             request = meta.Renew(session=self.id, shards=tuple(shards), end=True)
             try:
                 await self._router.call_node(node, "meta.renew", request, timeout_s=GOODBYE_S)
-            except CfsError as error:  # also a refusal: the mount goes on, and says so
+            except CfsError as error:  # refusals too: ending the session is best effort
                 _LOG.debug("session_end_failed", node=node, error=str(error))
 
         async with open_tasks() as nursery:
             for node, shards in by_node.items():
-                nursery.start_soon(say, node, shards)
+                nursery.start_soon(send_end, node, shards)
 
     async def _renew(self, node: int, states: list[ShardSession]) -> None:
         drops = self._take_drops(states)
@@ -370,7 +369,7 @@ class Session:
             reply = await self._router.call_node(
                 node, "meta.renew", request, timeout_s=min(s.term_s for s in states) / 2
             )
-        except CfsError as error:  # also a refusal: the mount goes on, and says so
+        except CfsError as error:  # refusals too: the mount keeps running and logs them
             _LOG.info("renew_failed", node=node, error=str(error))
             self._undo_drops(drops)
             for state in states:
@@ -409,7 +408,7 @@ class Session:
         return drops
 
     def _undo_drops(self, drops: list[Held]) -> None:
-        """Drop pins again later; a reader too many costs one needless recall."""
+        """Reschedule pin releases after a failed renewal; a leftover READ only costs a recall."""
         for lease in drops:
             self._fences.release_ino(lease.ino)
             if lease.modes & Lease.OPEN and not self._holder.pinned(lease.ino):

@@ -1,8 +1,7 @@
-"""Whether a shard's answer is one to the operation that was sent.
+"""Validates that a shard's result matches the operation that was sent.
 
-What follows an answer takes its attributes as they were promised (`meta.OpResult`): those of the
-inode that was changed come first. An answer that does not keep to that fails its operation, and
-nothing else here.
+Callers rely on the attribute order that `meta.OpResult` specifies, with the changed inode first. A
+result that violates it fails its own operation and no other.
 """
 
 from __future__ import annotations
@@ -15,14 +14,14 @@ from cfs.core.meta.operations import OPERATIONS
 
 
 def checked(op: Any, result: meta.OpResult, shard: int) -> meta.OpResult:
-    """Give the answer as it is, or a failure in its place when it does not fit the operation."""
+    """Return the result unchanged, or an error result if it does not match the operation."""
     if result.error is not None or fits(op, result, shard):
         return result
     name = type(op).__name__
-    error = CfsError(f"{name}: shard {shard} answered something else; look at its leader's log")
+    error = CfsError(f"{name}: shard {shard} returned an unexpected result; check its leader's log")
     return meta.OpResult(error=error.to_wire())
 
 
 def fits(op: Any, result: meta.OpResult, shard: int) -> bool:
-    """Tell whether a success has what an answer to this operation has."""
+    """Return whether a successful result has the fields that the operation requires."""
     return OPERATIONS[type(op)].is_answer(op, result, shard)

@@ -1,4 +1,4 @@
-"""What a client knows of its session in one shard: lanes, trust, leases on their way back."""
+"""Per-shard session state: lanes, lease validity, and pending lease releases."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.fs.client.shards.lane import Lane
 
 
 class ShardSession:
-    """The session in one shard."""
+    """The state of the client's session in one shard."""
 
     __slots__ = (
         "at", "data", "drops", "full", "limits", "names", "opened", "opening", "parting", "shard",
@@ -23,17 +23,17 @@ class ShardSession:
         self.names = names
         self.term_s = 0.0
         self.opened = 0
-        """See `OpenSessionReply.opened`."""
+        """Identifies this opening of the session; see `OpenSessionReply.opened`."""
         self.at = 0
-        """Index of the shard's log at which every operation that is answered had been applied."""
+        """A log index of the shard at which all completed operations had been applied."""
         self.limits = -1
-        """Version of what is limited by quotas, as last heard; see `quotas`."""
+        """The last seen version of the shard's quota limits; see `quotas`."""
         self.trash = False
-        """The shard keeps removed files, as of the reply that `trust_until` rests on."""
+        """Whether the trash is enabled, as of the reply that set `trust_until`."""
         self.full = False
-        """The shard's disks are full, as last heard."""
+        """Whether the shard's disks were full as of its last reply."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
         self.drops: dict[int, int] = {}
         self.parting: dict[int, float] = {}
-        """READ leases to give back, and when nothing below can be cached under them any more."""
+        """READ leases to release, each with the time at which the kernel's cache expires."""

@@ -1,7 +1,7 @@
-"""Random histories on a small tree: what they do to a model, to a client, and what a shard holds.
+"""Random operation histories on a small tree, applied to a model and to a client.
 
-A model's file keeps every version of its bytes, because what survives of them is not tied to what
-survives of names: only operations on the same file order the two.
+A model file keeps every version of its data, because data and directory entries survive a crash
+independently; only operations on the same file order the two.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Inode:
     nlink: int = 1
     versions: list[bytes] = field(default_factory=lambda: [b""])
     marks: list[tuple[int, int, bool]] = field(default_factory=list)
-    """(operation's place, version, whether it set the version): what orders bytes and names."""
+    """Ordering points between data and metadata: (operation index, version, is a truncate)."""
 
 
 def histories(seed: int, count: int, weights: dict[str, int] = WEIGHTS) -> list[Op]:
@@ -57,7 +57,7 @@ def histories(seed: int, count: int, weights: dict[str, int] = WEIGHTS) -> list[
     kinds = rng.choices(list(weights), list(weights.values()), k=count)
     ops = [Op("mkdir", path) for path in BASES]
 
-    def place() -> Path:
+    def random_path() -> Path:
         return (*rng.choice(BASES), rng.choice(NAMES))
 
     for kind in kinds:
@@ -67,7 +67,7 @@ def histories(seed: int, count: int, weights: dict[str, int] = WEIGHTS) -> list[
         elif kind in {"mkdir", "rmdir"} and rng.random() < 0.5:
             ops.append(Op(kind, rng.choice(BASES[1:])))
         else:
-            ops.append(Op(kind, place(), place(), rng.randrange(1 << 16)))
+            ops.append(Op(kind, random_path(), random_path(), rng.randrange(1 << 16)))
     return ops
 
 
@@ -93,7 +93,7 @@ class Model:
         return parent, path[-1]
 
     def apply(self, op: Op) -> Any:
-        """Carry out an operation. Raises FsError."""
+        """Apply an operation to the model. Raises FsError."""
         self.count += 1
         return getattr(self, "_" + op.kind)(op)
 
@@ -176,19 +176,19 @@ class Model:
         old, name = self._parent(op.path)
         new, new_name = self._parent(op.other)
         node = self.find(op.path)
-        there = new.entries.get(new_name)
-        if there is node:
+        target = new.entries.get(new_name)
+        if target is node:
             return
         if node.kind == "dir" and op.other[: len(op.path)] == op.path:
             raise FsError(errno.EINVAL)
-        if there is not None:
-            if node.kind == "dir" and there.kind != "dir":
+        if target is not None:
+            if node.kind == "dir" and target.kind != "dir":
                 raise FsError(errno.ENOTDIR)
-            if node.kind != "dir" and there.kind == "dir":
+            if node.kind != "dir" and target.kind == "dir":
                 raise FsError(errno.EISDIR)
-            if there.kind == "dir" and there.entries:
+            if target.kind == "dir" and target.entries:
                 raise FsError(errno.ENOTEMPTY)
-            there.nlink -= 1
+            target.nlink -= 1
         del old.entries[name]
         new.entries[new_name] = node
         self._bound(node)
@@ -217,38 +217,38 @@ class Model:
         pass
 
     def shape(self) -> dict[Path, tuple[Any, ...]]:
-        """Give every path, what it is, and which paths are the same inode; no bytes."""
+        """Return each path's type, mode and hard-link identity, without file data."""
         return _shape(self.root)
 
     def files(self) -> dict[Path, Inode]:
-        found: dict[Path, Inode] = {}
+        by_path: dict[Path, Inode] = {}
 
         def walk(node: Inode, path: Path) -> None:
             for name, child in node.entries.items():
                 if child.kind == "file":
-                    found[*path, name] = child
+                    by_path[*path, name] = child
                 elif child.kind == "dir":
                     walk(child, (*path, name))
 
         walk(self.root, ())
-        return found
+        return by_path
 
 
 def _shape(root: Inode) -> dict[Path, tuple[Any, ...]]:
-    found: dict[Path, tuple[Any, ...]] = {}
+    by_path: dict[Path, tuple[Any, ...]] = {}
     first: dict[int, Path] = {}
 
     def walk(node: Inode, path: Path) -> None:
         for name in sorted(node.entries):
             child = node.entries[name]
-            here = (*path, name)
-            same = first.setdefault(id(child), here)
-            found[here] = (child.kind, child.mode, same if child.kind != "dir" else ())
+            child_path = (*path, name)
+            same = first.setdefault(id(child), child_path)
+            by_path[child_path] = (child.kind, child.mode, same if child.kind != "dir" else ())
             if child.kind == "dir":
-                walk(child, here)
+                walk(child, child_path)
 
     walk(root, ())
-    return found
+    return by_path
 
 
 def content(op: Op) -> bytes:
@@ -256,7 +256,7 @@ def content(op: Op) -> bytes:
 
 
 async def perform(files: Files, op: Op) -> Any:
-    """Carry out an operation through a client. Raises FsError."""
+    """Apply an operation through a client. Raises FsError."""
     path = b"/" + b"/".join(op.path)
     if op.kind == "pause":
         await trio.sleep((op.number % 100) / 100)
@@ -342,8 +342,8 @@ def _kind(mode: int) -> tuple[str, int]:
 
 
 def stored(state: Any) -> tuple[dict[Path, tuple[Any, ...]], dict[Path, bytes]]:
-    """Give the shape of what a shard holds, and the bytes of every file."""
-    found: dict[Path, tuple[Any, ...]] = {}
+    """Return the tree structure stored in a shard, and the data of every file."""
+    by_path: dict[Path, tuple[Any, ...]] = {}
     files: dict[Path, bytes] = {}
     first: dict[int, Path] = {}
 
@@ -353,21 +353,21 @@ def stored(state: Any) -> tuple[dict[Path, tuple[Any, ...]], dict[Path, bytes]]:
         directories = 0
         for entry in sorted(entries, key=lambda e: e.name):
             assert entry.attr is not None, "a name without an inode"
-            here = (*path, entry.name)
+            child_path = (*path, entry.name)
             kind, mode = _kind(entry.attr.mode)
-            same = first.setdefault(entry.ino, here)
-            found[here] = (kind, mode, same if kind != "dir" else ())
+            same = first.setdefault(entry.ino, child_path)
+            by_path[child_path] = (kind, mode, same if kind != "dir" else ())
             if kind == "dir":
                 directories += 1
                 assert entry.attr.parent == ino
-                walk(entry.ino, here)
+                walk(entry.ino, child_path)
             elif kind == "file":
-                files[here] = _bytes(state, entry.ino, entry.attr.size)
+                files[child_path] = _bytes(state, entry.ino, entry.attr.size)
         attr = read.attr(state, ino)
         assert (attr.size, attr.nlink) == (len(entries), 2 + directories)
 
     walk(1, ())
-    return found, files
+    return by_path, files
 
 
 def _bytes(state: Any, ino: int, size: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Access times: what reading moves, who sees it, what it may not undo."""
+"""Tests for atime updates and their propagation to other clients."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cfs.fs.client.inodes.access_times import TELL_S
 from tests.unit.fs.client.world import World, run
 
 
-async def made(files: Files, name: bytes = b"f") -> int:
+async def create_file(files: Files, name: bytes = b"f") -> int:
     fh, attr = await files.create_file(ROOT_INO, name, 0o666, os.O_RDWR)
     await files.write(fh, 0, b"text")
     await files.release(fh)
@@ -23,18 +23,18 @@ async def atime(files: Files, ino: int) -> int:
     return (await files.getattr(ino)).atime_ns
 
 
-def test_what_one_reads_all_see_a_little_later() -> None:
+def test_atime_reaches_other_clients_after_a_delay() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        ino = await made(a)
-        was = await atime(a, ino)
+        ino = await create_file(a)
+        before = await atime(a, ino)
         await trio.sleep(1)
         assert await b.read_file("/f") == b"text"
         read = await atime(b, ino)
-        assert read > was, "at once where it was read"
+        assert read > before, "the reader sees the new atime immediately"
         await trio.sleep(1)
         await b.read_file("/f")
-        assert await atime(b, ino) == read, "once after a change"
+        assert await atime(b, ino) == read, "the atime is updated only once after a change"
         await trio.sleep(TELL_S + 1)
         other = await world.client("c")
         seen = await other.getattr(ino)
@@ -42,15 +42,15 @@ def test_what_one_reads_all_see_a_little_later() -> None:
         assert seen.ctime_ns < read
         calls = world.calls("meta.accessed", "b")
         await trio.sleep(2 * TELL_S)
-        assert world.calls("meta.accessed", "b") == calls, "told once"
+        assert world.calls("meta.accessed", "b") == calls, "each atime is sent once"
 
     run(scenario)
 
 
-def test_reads_are_told_when_a_client_ends() -> None:
+def test_pending_atimes_are_sent_on_close() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
-        inos = [await made(a, b"%d" % number) for number in range(600)]
+        inos = [await create_file(a, b"%d" % number) for number in range(600)]
         await trio.sleep(1)
         for number in range(600):
             await a.read_file(f"/{number}")
@@ -62,10 +62,10 @@ def test_reads_are_told_when_a_client_ends() -> None:
     run(scenario)
 
 
-def test_a_time_set_meanwhile_stays() -> None:
+def test_explicit_atime_overrides_a_pending_update() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        ino = await made(a)
+        ino = await create_file(a)
         for setter in (a, b):
             await trio.sleep(1)
             await a.read_file("/f")
@@ -77,16 +77,16 @@ def test_a_time_set_meanwhile_stays() -> None:
     run(scenario)
 
 
-def test_reading_without_access_times_tells_nothing() -> None:
+def test_noatime_sends_no_updates() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        ino = await made(a)
-        was = await atime(a, ino)
+        ino = await create_file(a)
+        before = await atime(a, ino)
         b.client.access_times.kept = False
         await trio.sleep(1)
         await b.read_file("/f")
         await trio.sleep(TELL_S + 1)
-        assert await atime(b, ino) == was
+        assert await atime(b, ino) == before
         assert not world.calls("meta.accessed", "b")
 
     run(scenario)

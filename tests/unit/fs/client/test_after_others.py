@@ -1,4 +1,4 @@
-"""Going through files that another client has made, or reads: its leases come back many at once."""
+"""Tests that another client's leases are recalled in batches during a directory traversal."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.unit.fs.client.world import World, run
 FILES = 400
 
 
-async def make(files: Files) -> int:
-    """Make files of ten bytes; give their directory."""
+async def create_files(files: Files) -> int:
+    """Create ten-byte files and return their directory."""
     top = (await files.mkdir(ROOT_INO, b"top", 0o755)).ino
     for number in range(FILES):
         ino = (await files.mknod(top, b"n%03d" % number, 0o600)).ino
@@ -36,47 +36,47 @@ async def names_in(files: Files, directory: int) -> list[bytes]:
     return names
 
 
-async def go_through(files: Files, directory: int, way: str) -> None:
-    """Do one thing with one file after the other."""
+async def traverse(files: Files, directory: int, action: str) -> None:
+    """Apply one kind of operation to each file of a directory in turn."""
     for name in await names_in(files, directory):
         ino = (await files.lookup(directory, name)).ino
-        if way == "remove":
+        if action == "remove":
             await files.unlink(directory, name)
-        elif way == "mode":
+        elif action == "mode":
             await files.setattr(ino, mode=0o640)
         else:
             handle = await files.open(ino, os.O_RDWR)
             assert await files.read(handle, 0, 10) == b"0123456789"
-            if way == "append":
+            if action == "append":
                 await files.write(handle, 10, b"more")
             await files.release(handle)
 
 
-@pytest.mark.parametrize("way", ["read", "mode", "append", "remove"])
-def test_leases_of_others_come_back_many_at_once(way: str) -> None:
+@pytest.mark.parametrize("action", ["read", "mode", "append", "remove"])
+def test_leases_of_other_clients_are_recalled_in_batches(action: str) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        top = await make(a)
-        for mine, others, what in ((b, "a", way), (a, "b", "remove")):
+        top = await create_files(a)
+        for files, other_name, step in ((b, "a", action), (a, "b", "remove")):
             before = len(world.log)
-            await go_through(mine, top, what)
-            await mine.sync()
-            asked = [who for method, who, _ in world.log[before:] if method == "client.recall"]
-            assert asked.count(others) < FILES // 10
+            await traverse(files, top, step)
+            await files.sync()
+            recalled = [name for method, name, _ in world.log[before:] if method == "client.recall"]
+            assert recalled.count(other_name) < FILES // 10
             await trio.sleep(5)
         assert await names_in(b, top) == []
 
     run(scenario, seeds=1)
 
 
-def test_who_does_not_answer_is_not_waited_for_and_keeps_what_nobody_needs() -> None:
+def test_speculative_recalls_do_not_wait_for_an_unresponsive_client() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        top = await make(a)
+        top = await create_files(a)
         names = await names_in(b, top)
         held = {n for number, n in enumerate(names) if number % 8 == 7}
         for name in names:
-            if name not in held:  # read by b, so nobody's
+            if name not in held:  # reading recalls a's WRITE lease
                 await b.read(await b.open((await b.lookup(top, name)).ino, os.O_RDONLY), 0, 10)
         for name in held:
             handle = await a.open((await a.lookup(top, name)).ino, os.O_WRONLY)

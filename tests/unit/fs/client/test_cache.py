@@ -1,4 +1,4 @@
-"""Bounds of the cache while what it holds is in use."""
+"""Tests for the cache limits while cached inodes are in use."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from cfs.fs.client.inodes.cache import Cache
 from tests.unit.fs.client.world import World, run
 
 
-def test_inodes_in_use_are_not_looked_through_for_each_new_one(
+def test_pinned_inodes_are_not_scanned_for_each_new_inode(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With 100,000 files open that would be 10,000,000,000 looks."""
-    looks: list[int] = []
-    plain = Cache._push_out_oldest
+    """A scan per new inode would take 10,000,000,000 steps with 100,000 open files."""
+    scans: list[int] = []
+    original = Cache._evict_oldest
     monkeypatch.setattr(
-        Cache, "_push_out_oldest", lambda cache: (looks.append(len(cache._inodes)), plain(cache))
+        Cache, "_evict_oldest", lambda cache: (scans.append(len(cache._inodes)), original(cache))
     )
 
     async def scenario(world: World) -> None:
-        looks.clear()
+        scans.clear()
         inodes = (await world.client("a", inodes=64)).client.inodes
         for ino in range(1000, 2000):
             inodes[ino].pins += 1
         assert all(inodes.get(ino) for ino in range(1000, 2000))
-        assert len(looks) < 1000 // 8 + 10
+        assert len(scans) < 1000 // 8 + 10
         for ino in range(1000, 2000):
             inodes[ino].pins -= 1
         for ino in range(2000, 2100):
@@ -37,22 +37,24 @@ def test_inodes_in_use_are_not_looked_through_for_each_new_one(
     run(scenario)
 
 
-def test_closing_one_of_many_open_files_does_not_look_through_all(
+def test_closing_a_file_does_not_scan_all_open_files(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    looks: list[int] = []
-    plain = Ownership._release_oldest
+    scans: list[int] = []
+    original = Ownership._release_oldest
     monkeypatch.setattr(
-        Ownership, "_release_oldest", lambda it: (looks.append(len(it.files)), plain(it))
+        Ownership,
+        "_release_oldest",
+        lambda ownership: (scans.append(len(ownership.files)), original(ownership)),
     )
 
     async def scenario(world: World) -> None:
-        looks.clear()
+        scans.clear()
         a = await world.client("a", writable=64)
-        made = [await a.create_file(1, b"%d" % n, 0o644, os.O_RDWR) for n in range(400)]
-        for fh, _ in made:
+        created = [await a.create_file(1, b"%d" % n, 0o644, os.O_RDWR) for n in range(400)]
+        for fh, _ in created:
             await a.release(fh)
-        assert 0 < len(looks) <= 400 // 8
+        assert 0 < len(scans) <= 400 // 8
         await a.sync()
         assert len(a.client.ownership.files) <= 64 + 8
 

@@ -1,4 +1,4 @@
-"""Who may have the file system: all together, or one alone."""
+"""Tests for shared and exclusive claims on the file system."""
 
 from __future__ import annotations
 
@@ -20,28 +20,26 @@ async def busy(claim: Claim) -> str:
     return str(refused.value)
 
 
-def test_one_alone_or_all_together() -> None:
+def test_exclusive_claim_conflicts_with_shared_claims() -> None:
     async def scenario(world: World) -> None:
         a, b, c = [await world.client(name) for name in "abc"]
         for files in (a, b):
             await Claim(files.client, exclusive=False).take()
-        alone = Claim(c.client, exclusive=True)
-        said = await busy(alone)
-        assert "a has it mounted" in said or "b has it mounted" in said
+        exclusive = Claim(c.client, exclusive=True)
+        message = await busy(exclusive)
+        assert "a has it mounted" in message or "b has it mounted" in message
         await a.close()
-        assert "b has it mounted" in await busy(alone)
+        assert "b has it mounted" in await busy(exclusive)
         await b.close()
-        await alone.take()
-        await alone.take()  # as after a remount
+        await exclusive.take()
+        await exclusive.take()  # as after a remount
         other = await world.client("d")
-        assert "c has it mounted for itself alone" in await busy(
-            Claim(other.client, exclusive=False)
-        )
+        assert "c has it mounted exclusively" in await busy(Claim(other.client, exclusive=False))
 
     run(scenario)
 
 
-def test_a_shared_claim_is_taken_again_and_an_exclusive_one_is_not() -> None:
+def test_only_a_shared_claim_is_retaken_after_session_expiry() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         shared = Claim(files.client, exclusive=False)
@@ -55,15 +53,15 @@ def test_a_shared_claim_is_taken_again_and_an_exclusive_one_is_not() -> None:
             await trio.sleep(0.001)
         else:
             pytest.fail("the claim is not taken again")
-        alone = Claim(files.client, exclusive=True)
+        exclusive = Claim(files.client, exclusive=True)
         files.client.expired(0)
         with pytest.raises(Unavailable):
-            await alone.keep()
+            await exclusive.keep()
 
     run(scenario)
 
 
-def test_a_delegated_root_keeps_nobody_out() -> None:
+def test_delegated_root_does_not_block_claims() -> None:
     async def scenario(world: World) -> None:
         first = await world.client("first")
         await Claim(first.client, exclusive=False).take()

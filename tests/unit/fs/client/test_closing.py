@@ -1,4 +1,4 @@
-"""What closing a client promises: everything is stored, or it says that it is not."""
+"""Tests that closing a client either stores all changes or reports an error."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def names(world: World) -> set[bytes]:
     return {e.name for e in read.listing(world.shared.state, 1, 0, 100)[0]}
 
 
-def test_a_cluster_silent_for_long_gets_everything_in_the_end() -> None:
+def test_close_without_a_timeout_outlasts_a_long_outage() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await write(a, b"small", b"x")
@@ -49,7 +49,7 @@ def test_a_cluster_silent_for_long_gets_everything_in_the_end() -> None:
     run(scenario)
 
 
-def test_whoever_closes_for_a_time_only_is_told_what_is_missing() -> None:
+def test_close_raises_after_its_timeout() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await write(a, b"small", b"x")
@@ -63,7 +63,7 @@ def test_whoever_closes_for_a_time_only_is_told_what_is_missing() -> None:
     run(scenario)
 
 
-def test_one_refused_file_costs_nothing_else() -> None:
+def test_refused_file_does_not_affect_other_changes() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await write(a, b"refused", LARGE)
@@ -79,7 +79,7 @@ def test_one_refused_file_costs_nothing_else() -> None:
     run(scenario)
 
 
-def test_what_was_lost_when_nobody_listened_is_told_at_the_end() -> None:
+def test_background_data_loss_is_reported_on_close() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         world.data.fail = [Refused("revoked")]
@@ -93,8 +93,8 @@ def test_what_was_lost_when_nobody_listened_is_told_at_the_end() -> None:
     run(scenario)
 
 
-def test_a_caller_cleans_up_after_its_client_has_ended() -> None:
-    """Both are cancelled when their process ends, in either order."""
+def test_caller_can_clean_up_after_the_client_was_cancelled() -> None:
+    """A client and its callers are cancelled in either order when the process exits."""
 
     async def scenario(world: World) -> None:
         async with trio.open_nursery() as world.nursery:

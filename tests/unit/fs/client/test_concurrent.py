@@ -1,7 +1,7 @@
-"""Tasks of one or two clients work on one file at the same time: no read shows what is gone.
+"""Tests that concurrent tasks on one or two clients never read stale data from a file.
 
-Every block is a register. A read may give what a write left there unless another change of the
-block was begun after that write had ended and had ended itself before the read began.
+Each block is a register. A read may return a write's value unless another change to the block
+started after that write ended, and ended before the read started.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ZERO = 0
 
 @dataclass
 class Change:
-    """`value` came to blocks `[first, stop)`."""
+    """A write of `value` to blocks `[first, stop)`."""
 
     value: int
     first: int
@@ -43,20 +43,20 @@ class Registers:
         return self.changes[-1]
 
     def allowed(self, block: int, begun: float) -> set[int]:
-        """List what a read that began then and ends now may give."""
-        here = [c for c in self.changes if c.first <= block < c.stop]
-        latest = max((c.begun for c in here if c.ended < begun), default=-1)
-        return {c.value for c in here if c.ended >= latest}
+        """Return the valid values for a read that started at `begun` and ends now."""
+        changes = [c for c in self.changes if c.first <= block < c.stop]
+        latest = max((c.begun for c in changes if c.ended < begun), default=-1)
+        return {c.value for c in changes if c.ended >= latest}
 
 
 async def work(
-    files: Files, fh: int, ino: int, registers: Registers, chance: random.Random, steps: int
+    files: Files, fh: int, ino: int, registers: Registers, rng: random.Random, steps: int
 ) -> None:
     calls = ("write", "cut", "punch", "sync", "forget", "pause", "read")
-    weights = [chance.choice((0, 1, 4)) for _ in calls[1:]]  # every task has its own habits
-    for call in chance.choices(calls, (2, *weights), k=steps):
-        first = chance.randrange(BLOCKS)
-        stop = min(BLOCKS, first + chance.choice((1, 2, 5, 12)))
+    weights = [rng.choice((0, 1, 4)) for _ in calls[1:]]  # a different mix for each task
+    for call in rng.choices(calls, (2, *weights), k=steps):
+        first = rng.randrange(BLOCKS)
+        stop = min(BLOCKS, first + rng.choice((1, 2, 5, 12)))
         at, length = first * BLOCK, (stop - first) * BLOCK
         match call:
             case "write":
@@ -65,13 +65,13 @@ async def work(
                 await files.write(fh, at, value.to_bytes(4, "big") * (length // 4))
                 change.ended = trio.current_time()
             case "cut":
-                first = chance.choice((0, first))
+                first = rng.choice((0, first))
                 change = registers.begin(ZERO, first, BLOCKS)
                 await files.setattr(ino, size=first * BLOCK)
                 change.ended = trio.current_time()
             case "punch":
                 change = registers.begin(ZERO, first, stop)
-                mode = chance.choice((PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE | KEEP_SIZE, ZERO_RANGE))
+                mode = rng.choice((PUNCH_HOLE | KEEP_SIZE, ZERO_RANGE | KEEP_SIZE, ZERO_RANGE))
                 await files.fallocate(fh, mode, at, length)
                 change.ended = trio.current_time()
             case "sync":
@@ -79,7 +79,7 @@ async def work(
             case "forget":
                 files.handle(fh).file.tiles_epoch = -1  # as when there are too many extents
             case "pause":
-                await trio.sleep(chance.choice((0.001, 0.003, 0.02, 0.6)))
+                await trio.sleep(rng.choice((0.001, 0.003, 0.02, 0.6)))
             case "read":
                 begun = trio.current_time()
                 data = (await files.read(fh, at, length)).ljust(length, b"\0")
@@ -93,19 +93,19 @@ async def work(
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_no_read_shows_what_is_gone(seed: int) -> None:
+def test_reads_never_return_stale_data(seed: int) -> None:
     async def scenario(world: World) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         names = ("a", "b")[: 1 + seed % 2]
         clients = [await world.client(name, layout=8 * BLOCK) for name in names]
-        world.reply_delay = lambda method, _: chance.choice((0, 0.002, 0.01))
+        world.reply_delay = lambda method, _: rng.choice((0, 0.002, 0.01))
         registers = Registers()
         _, attr = await clients[0].create_file(1, b"f", 0o644, os.O_RDWR)
         async with trio.open_nursery() as nursery:
             for number in range(4):
                 files = clients[number % len(clients)]
                 fh = await files.open(attr.ino, os.O_RDWR)
-                own = random.Random(chance.random())
-                nursery.start_soon(work, files, fh, attr.ino, registers, own, 120)
+                task_rng = random.Random(rng.random())
+                nursery.start_soon(work, files, fh, attr.ino, registers, task_rng, 120)
 
     run(scenario, 1)

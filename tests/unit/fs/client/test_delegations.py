@@ -1,4 +1,4 @@
-"""Delegations: two clients and every fault against a model, and what a crash leaves."""
+"""Model-based tests of delegations with two clients, faults and crashes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def outcome(files: Files, op: Op) -> Any:
 
 
 async def in_step(world: World, seed: int, count: int, clients: list[Files], fault: Any) -> None:
-    """Let clients take turns; each must see at once what the others finished."""
+    """Run a history on alternating clients; each must see the others' changes immediately."""
     rng = random.Random(seed)
     model = Model()
     log: list[tuple[int, Op]] = []
@@ -90,7 +90,7 @@ def test_clients_see_each_other_at_every_step(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_large_directories_are_delegated_with_most_of_their_names_folded(
+def test_large_directories_are_delegated_with_a_bloom_filter(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     small = {"queue_ops": 1, "entries_unfolded": 2, "entries": 3}
@@ -115,30 +115,30 @@ def test_large_directories_are_delegated_with_most_of_their_names_folded(
     assert folded
 
 
-def test_removed_names_are_not_looked_through_at_every_removal(
+def test_negative_entries_are_not_scanned_on_every_unlink(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    names, looked = [b"n%d" % n for n in range(600)], []
+    names, scanned = [b"n%d" % n for n in range(600)], []
     present = Cache.present
 
     def counted(cache: Cache, ino: int) -> list:
-        looked.append(len(cache.inodes[ino].entries))
+        scanned.append(len(cache.inodes[ino].entries))
         return present(cache, ino)
 
     monkeypatch.setattr(Cache, "present", counted)
     monkeypatch.setattr(following, "NAMES_A_MISS", 4)
 
     async def scenario(world: World) -> None:
-        maker = await world.client("maker")
-        top = (await maker.mkdir(ROOT_INO, b"top", 0o755)).ino
+        creator = await world.client("maker")
+        top = (await creator.mkdir(ROOT_INO, b"top", 0o755)).ino
         for name in names:
-            await maker.mknod(top, name, 0o600)
-        await maker.close()
+            await creator.mknod(top, name, 0o600)
+        await creator.close()
         files = await world.client("a", **EAGER, entries_unfolded=20, queue_ops=8)
         for name in names:
             await files.lookup(top, name)
             await files.unlink(top, name)
-        assert 0 < sum(looked) < 20 * len(names)
+        assert 0 < sum(scanned) < 20 * len(names)
 
     run(scenario, seeds=1)
 
@@ -175,7 +175,7 @@ def test_a_directory_too_large_for_the_cache_stays_delegated() -> None:
 
 
 @pytest.mark.parametrize(("size", "waits"), [(60_000, False), (70_000, True)])
-def test_a_file_is_renamed_at_once_if_its_bytes_can_travel_along(size: int, *, waits: bool) -> None:
+def test_rename_does_not_wait_if_dirty_data_fits_inline(size: int, *, waits: bool) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(ROOT_INO)
@@ -187,15 +187,15 @@ def test_a_file_is_renamed_at_once_if_its_bytes_can_travel_along(size: int, *, w
         before = trio.current_time()
         await a.rename(top, b"new", top, b"there")
         assert (trio.current_time() > before) == waits
-        there = await b.lookup(top, b"there")
-        assert there.ino == attr.ino
-        assert await b.read(await b.open(there.ino, os.O_RDONLY), 0, size) == data
+        actual = await b.lookup(top, b"there")
+        assert actual.ino == attr.ino
+        assert await b.read(await b.open(actual.ino, os.O_RDONLY), 0, size) == data
 
     run(scenario, seeds=1)
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_nothing_is_lost_or_done_twice_through_faults(seed: int) -> None:
+def test_operations_apply_exactly_once_despite_faults(seed: int) -> None:
     async def scenario(world: World) -> None:
         async def fault(rng: random.Random) -> None:
             if rng.random() < 0.1:
@@ -214,8 +214,8 @@ def test_nothing_is_lost_or_done_twice_through_faults(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(8))
-def test_attributes_are_what_the_shard_makes_them(seed: int) -> None:
-    """What the client shows before the shard has heard of it is what the shard says after."""
+def test_local_attributes_match_those_computed_by_the_shard(seed: int) -> None:
+    """The attributes of a locally applied operation equal the shard's later result."""
 
     async def scenario(world: World) -> None:
         a = await world.client("a")
@@ -224,17 +224,17 @@ def test_attributes_are_what_the_shard_makes_them(seed: int) -> None:
             await outcome(a, op)
             client = a.client
             if client.queue.length and op.number % 5 == 0:
-                shown = {
+                local = {
                     inode.ino: inode.attr
                     for inode in client.inodes.values()
                     if inode.pending and not (inode.file is not None and inode.file.unclean)
                 }
                 await client.queue.drained()
-                for ino, attr in shown.items():
-                    there = read.inode(world.shared.state, ino)
-                    if there is not None and attr is not None:
+                for ino, attr in local.items():
+                    actual = read.inode(world.shared.state, ino)
+                    if actual is not None and attr is not None:
                         compared += 1
-                        assert there.attr(ino) == attr, op
+                        assert actual.attr(ino) == attr, op
         assert compared > 20
 
     run(scenario, seeds=1)
@@ -244,7 +244,7 @@ def test_attributes_are_what_the_shard_makes_them(seed: int) -> None:
 
 
 class Crash:
-    """Lets the first `after` mutations of a client through, and nothing later."""
+    """Simulates a client crash by blocking all calls after its first `after` mutations."""
 
     def __init__(self, world: World, after: float, *, reply: bool) -> None:
         self.seen = 0
@@ -260,18 +260,18 @@ class Crash:
                     self.dead.set()
                     await trio.sleep_forever()
                 self.seen += 1
-                answer = await serve(node, method, request, peer)
+                response = await serve(node, method, request, peer)
                 if self.seen > self.after and reply:
                     self.dead.set()
                     await trio.sleep_forever()
-                return answer
+                return response
             return await serve(node, method, request, peer)
 
         world.serve = cut  # type: ignore[method-assign]
 
 
 async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int]]:
-    """Run a history until the crash; give how far it got, and the places of finished fsyncs."""
+    """Run a history until the crash; return its progress and the completed fsyncs."""
     begun = 0
     synced: list[int] = []
 
@@ -281,11 +281,11 @@ async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int
 
         async def play() -> None:
             nonlocal begun
-            for place, op in enumerate(ops, 1):
-                begun = place
+            for index, op in enumerate(ops, 1):
+                begun = index
                 got = await outcome(a, op)
                 if op.kind in {"fsync", "fsyncdir"} and got is None:
-                    synced.append(place)
+                    synced.append(index)
             await a.sync()
             begun = len(ops)
             crash.dead.set()
@@ -299,10 +299,10 @@ async def live(world: World, ops: list[Op], crash: Crash) -> tuple[int, list[int
 
 
 def versions_allowed(node: Inode, prefix: int) -> range:
-    """Give which versions of a file's bytes may go with the names after a prefix."""
+    """Return the data versions of a file that are consistent with a history prefix."""
     low, high = 0, len(node.versions)
-    for place, version, sets in node.marks:
-        if place <= prefix:
+    for index, version, sets in node.marks:
+        if index <= prefix:
             low = max(low, version)
         elif sets:
             high = min(high, version)
@@ -310,7 +310,7 @@ def versions_allowed(node: Inode, prefix: int) -> range:
 
 
 def check_prefix(ops: list[Op], begun: int, synced: list[int], state: Any) -> None:
-    """Assert that a shard holds what a prefix of the history left, and all that was synced."""
+    """Assert that a shard's state is a prefix of the history that includes all fsyncs."""
     shape, data = stored(state)
     needed = names_needed(ops[:begun], synced)
     model = Model()
@@ -325,21 +325,21 @@ def check_prefix(ops: list[Op], begun: int, synced: list[int], state: Any) -> No
 
 
 def names_needed(ops: list[Op], synced: list[int]) -> int:
-    """Give the shortest prefix with every operation on names that was synced."""
+    """Return the shortest prefix that includes every synced namespace operation."""
     model = Model()
     needed = 0
     last: dict[int, int] = {}
-    for place, op in enumerate(ops, 1):
+    for index, op in enumerate(ops, 1):
         before = _concerned(model, op)
         try:
             value = model.apply(op)
         except FsError:
             continue
         if isinstance(value, Inode):
-            if place in synced:
+            if index in synced:
                 needed = max(needed, last.get(id(value), 0))
         else:
-            last.update(dict.fromkeys((id(i) for i in before + _concerned(model, op)), place))
+            last.update(dict.fromkeys((id(i) for i in before + _concerned(model, op)), index))
     return needed
 
 
@@ -351,34 +351,34 @@ def _concerned(model: Model, op: Op) -> list[Inode]:
         paths.append(op.path[:-1])
     if op.kind in {"rename", "link"}:
         paths += [op.other, op.other[:-1]]
-    found = []
+    inodes = []
     for path in paths:
         with contextlib.suppress(FsError):
-            found.append(model.find(path))
-    return found
+            inodes.append(model.find(path))
+    return inodes
 
 
-def _same(model: Model, one: tuple[bytes, ...], other: tuple[bytes, ...]) -> bool:
+def _same(model: Model, path: tuple[bytes, ...], other: tuple[bytes, ...]) -> bool:
     try:
-        return model.find(one) is model.find(other)
+        return model.find(path) is model.find(other)
     except FsError:
         return False
 
 
 def bytes_fit(ops: list[Op], prefix: int, synced: list[int], data: dict[Any, bytes]) -> bool:
-    """Tell whether every file's bytes may go with the names after `prefix` operations."""
+    """Return whether all file data is consistent with the first `prefix` operations."""
     model = Model()
-    here: dict[Any, Inode] = {}
-    for place, op in enumerate(ops, 1):
+    files: dict[Any, Inode] = {}
+    for index, op in enumerate(ops, 1):
         with contextlib.suppress(FsError):
             value = model.apply(op)
-            if place in synced and isinstance(value, Inode):
+            if index in synced and isinstance(value, Inode):
                 value.marks.append((0, len(value.versions) - 1, False))
-        if place == prefix:
-            here = model.files()
+        if index == prefix:
+            files = model.files()
     return all(
         data[path] in {node.versions[v] for v in versions_allowed(node, prefix)}
-        for path, node in here.items()
+        for path, node in files.items()
     )
 
 
@@ -397,7 +397,7 @@ def batches(ops: list[Op]) -> int:
 
 
 @pytest.mark.parametrize("seed", seeds(6))
-def test_what_survives_a_crash_is_a_prefix(seed: int) -> None:
+def test_crash_leaves_a_prefix_of_the_history(seed: int) -> None:
     weights = {k: v for k, v in WEIGHTS.items() if k not in {"list", "read", "stat"}}
     ops = histories(300 + seed, 120, weights)
     total = batches(ops)
@@ -413,10 +413,10 @@ def test_what_survives_a_crash_is_a_prefix(seed: int) -> None:
             run(scenario, seeds=1)
 
 
-# --- single stories
+# --- individual scenarios
 
 
-def test_operations_under_a_delegation_travel_together() -> None:
+def test_operations_under_a_delegation_are_batched() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.getattr(1)
@@ -439,7 +439,7 @@ def test_operations_under_a_delegation_travel_together() -> None:
     run(scenario)
 
 
-def test_two_clients_do_not_take_a_directory_from_each_other_all_the_time() -> None:
+def test_contended_delegation_does_not_ping_pong() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
@@ -481,7 +481,7 @@ def test_a_session_that_expired_replays_its_queue() -> None:
     run(scenario)
 
 
-def test_a_replay_that_conflicts_fails_with_all_behind_it() -> None:
+def test_conflicting_replay_fails_all_later_operations() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
@@ -508,7 +508,7 @@ def test_a_replay_that_conflicts_fails_with_all_behind_it() -> None:
     run(scenario)
 
 
-def test_bytes_are_read_between_the_answers_to_their_commit_and_to_a_rename() -> None:
+def test_data_is_readable_between_commit_and_rename_replies() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.getattr(1)
@@ -520,7 +520,7 @@ def test_bytes_are_read_between_the_answers_to_their_commit_and_to_a_rename() ->
         before = world.calls("meta.mutate")
         ino = (await a.walk("/d/f")).ino
         file = a.client.ownership.file(ino)
-        await trio.sleep(0.8)  # the timer has put the commit in line
+        await trio.sleep(0.8)  # the timer has queued the commit
         assert file.in_line
         await a.rename(d, b"f", d, b"g")
         seen = 0
@@ -534,8 +534,8 @@ def test_bytes_are_read_between_the_answers_to_their_commit_and_to_a_rename() ->
     run(scenario)
 
 
-def test_a_reply_put_off_while_operations_are_in_line_still_counts() -> None:
-    """A chmod in line passes an unlink that waits for a recall; its answer comes last."""
+def test_reply_deferred_by_queued_operations_is_still_applied() -> None:
+    """A queued chmod overtakes an unlink that waits for a recall, but gets its reply last."""
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
@@ -560,14 +560,14 @@ def test_a_reply_put_off_while_operations_are_in_line_still_counts() -> None:
             hold.set()
         assert a.client.inodes[f].pending
         await a.sync()
-        there = read.attr(world.shared.state, f)
-        assert (there.nlink, there.mode & 0o777) == (1, 0o600)
-        assert await a.getattr(f) == there
+        actual = read.attr(world.shared.state, f)
+        assert (actual.nlink, actual.mode & 0o777) == (1, 0o600)
+        assert await a.getattr(f) == actual
 
     run(scenario)
 
 
-def test_a_new_file_is_synced_by_one_entry() -> None:
+def test_new_file_is_synced_with_one_log_entry() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.getattr(1)
@@ -590,7 +590,7 @@ def test_times_of_a_large_file_outlive_its_upload() -> None:
         await a.getattr(1)
         d = (await a.mkdir(1, b"d", 0o755)).ino
         await a.mknod(d, b"first", 0o644)
-        for pause in (0.0, 0.7):  # before the upload, and while it is under way
+        for pause in (0.0, 0.7):  # before and during the upload
             fh, attr = await a.create_file(d, b"f%d" % (pause * 10), 0o644, os.O_RDWR)
             await a.write(fh, 0, b"x" * 100_000)
             if pause:
@@ -613,22 +613,22 @@ def test_times_of_a_large_file_outlive_its_upload() -> None:
             assert (await a.getattr(attr.ino)).mtime_ns == 10**18
             await a.fsync(fh)
             await a.sync()
-            there = read.attr(world.shared.state, attr.ino)
-            assert (there.mtime_ns, there.size, there.mode & 0o777) == (10**18, 100_000, 0o640)
-            assert await a.getattr(attr.ino) == there
+            actual = read.attr(world.shared.state, attr.ino)
+            assert (actual.mtime_ns, actual.size, actual.mode & 0o777) == (10**18, 100_000, 0o640)
+            assert await a.getattr(attr.ino) == actual
 
     run(scenario)
 
 
 @pytest.mark.parametrize("size", [100, 900_000])
-def test_what_goes_to_the_trash_takes_its_bytes_along(size: int) -> None:
-    """They are not committed when it is removed, a moment after it was written."""
+def test_file_moved_to_the_trash_keeps_its_dirty_data(size: int) -> None:
+    """The file is unlinked right after the write, while its data is still uncommitted."""
 
     async def scenario(world: World) -> None:
         await world.groups[1].propose(encode_batch(Batch(1, (SetTrash(keep_s=60),))))
         files = await world.client("a")
         top = await files.make_directories("/top")
-        await trio.sleep(5)  # it is told with the next renewal
+        await trio.sleep(5)  # the client learns of the trash with its next renewal
         await files.write_file("/top/file", b"x" * size)
         ino = (await files.walk("/top/file")).ino
         await files.unlink(top.ino, b"file")
@@ -638,8 +638,8 @@ def test_what_goes_to_the_trash_takes_its_bytes_along(size: int) -> None:
     run(scenario)
 
 
-def test_times_set_on_what_was_just_removed_lose_nothing_behind_them() -> None:
-    """A kernel that writes back sets the times of a file that it has unlinked."""
+def test_setting_times_on_an_unlinked_file_loses_no_later_operations() -> None:
+    """With write-back caching, the kernel sets the times of a file after unlinking it."""
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
@@ -656,22 +656,22 @@ def test_times_set_on_what_was_just_removed_lose_nothing_behind_them() -> None:
     run(scenario)
 
 
-def test_a_file_emptied_and_taken_away_is_flushed_when_it_is_written_again() -> None:
-    """The simulator's seed 4017692246: the state of before was flushed in place of the new one."""
+def test_truncated_and_recalled_file_is_flushed_after_a_new_write() -> None:
+    """Regression for simulator seed 4017692246: a stale `File` object was flushed."""
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
-        handle, made = await a.create_file(1, b"f", 0o644, os.O_RDWR)
+        handle, created = await a.create_file(1, b"f", 0o644, os.O_RDWR)
         await a.write(handle, 0, b"x" * 100)
         await a.fsync(handle)
         await a.write(handle, 0, b"y" * 50_000)
-        await a.setattr(made.ino, size=0)
+        await a.setattr(created.ino, size=0)
         await a.release(handle)
-        other = await b.open(made.ino, os.O_RDONLY)
-        assert a.client.inodes.file(made.ino) is None
-        assert not a.client.ownership.unclean  # a state that is gone is not flushed
-        again = await a.open(made.ino, os.O_RDWR)
+        other = await b.open(created.ino, os.O_RDONLY)
+        assert a.client.inodes.file(created.ino) is None
+        assert not a.client.ownership.unclean  # a dropped `File` is not flushed
+        again = await a.open(created.ino, os.O_RDWR)
         await a.write(again, 0, b"z" * 5000)
         await a.sync()
         assert await b.read(other, 0, 5001) == b"z" * 5000
@@ -679,23 +679,23 @@ def test_a_file_emptied_and_taken_away_is_flushed_when_it_is_written_again() -> 
     run(scenario)
 
 
-def test_what_was_written_here_is_read_without_asking_where_it_is():
-    """As an archiver writes: made, filled, closed, then its mode and times set."""
+def test_reading_own_writes_needs_no_layout_request():
+    """Writes files like an archiver: create, write, close, then set mode and times."""
 
     async def scenario(world: World) -> None:
         files = await world.client("a", **EAGER)
         top = (await files.mkdir(ROOT_INO, b"d", 0o755)).ino
-        made = {}
+        created = {}
         for number in range(20):
             data = bytes([number]) * (50 * number if number % 2 else 17_000)
             handle, attr = await files.create_file(top, b"f%d" % number, 0o644, os.O_RDWR)
             await files.write(handle, 0, data)
             await files.release(handle)
             await files.setattr(attr.ino, mode=0o600, mtime_ns=5)
-            made[attr.ino] = data
+            created[attr.ino] = data
         await files.sync()
         before = world.calls("meta.layout")
-        for ino, data in made.items():
+        for ino, data in created.items():
             handle = await files.open(ino, os.O_RDONLY)
             assert await files.read(handle, 0, 1 << 20) == data
             await files.release(handle)
@@ -704,8 +704,8 @@ def test_what_was_written_here_is_read_without_asking_where_it_is():
     run(scenario)
 
 
-def test_who_waits_for_bytes_behind_a_new_name_does_not_wait_for_more_changes() -> None:
-    """Write, rename, fsync: the rename has time, what somebody waits for has not."""
+def test_fsync_after_rename_skips_the_batching_delay() -> None:
+    """A queued rename may wait to be batched, but not once an fsync depends on it."""
 
     async def scenario(world: World) -> None:
         a = await world.client("a")

@@ -1,4 +1,4 @@
-"""Dirty bytes against a plain array, whether they were copied or stay where they landed."""
+"""Tests the dirty-data map against a plain array, with copied and zero-copy writes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ END = 4 << 20
 
 
 class Plain:
-    """Bytes in one array, and in another whether they are dirty."""
+    """Reference model: one array of data and one of dirty flags."""
 
     def __init__(self) -> None:
         self.data = bytearray(END)
@@ -37,30 +37,30 @@ class Plain:
 
 
 def content(dirty: Dirty) -> Plain:
-    """Give every dirty byte, and check the map's order and counts."""
-    found = Plain()
+    """Return the dirty map's content, checking its ordering and counters."""
+    actual = Plain()
     end = -1
     for start, run in dirty.runs():
         assert start >= end
         end = start + len(run)
-        found.put(start, bytes(run))
-    assert dirty.size == found.marks.count(1)
+        actual.put(start, bytes(run))
+    assert dirty.size == actual.marks.count(1)
     assert dirty.end == max(end, 0)
     assert dirty.cost == dirty.size + RUN_COST * len(list(dirty.runs()))
-    return found
+    return actual
 
 
 @pytest.mark.parametrize("seed", seeds(8))
-def test_against_a_plain_array(seed: int) -> None:
-    chance = random.Random(seed)
-    landing = Landing(room_bytes=1 << 20, bytes_max=64 << 20)
+def test_dirty_map_matches_a_plain_array(seed: int) -> None:
+    rng = random.Random(seed)
+    buffer = Landing(room_bytes=1 << 20, bytes_max=64 << 20)
     dirty, model = Dirty(), Plain()
     offset = 0
     for _ in range(60):
-        size = chance.choice((1, 100, 5000, KEPT_BYTES_MIN, 200_000))
-        offset = offset if offset < SPAN and chance.random() < 0.6 else chance.randrange(SPAN)
-        data = chance.randbytes(size)
-        match chance.randrange(9):
+        size = rng.choice((1, 100, 5000, KEPT_BYTES_MIN, 200_000))
+        offset = offset if offset < SPAN and rng.random() < 0.6 else rng.randrange(SPAN)
+        data = rng.randbytes(size)
+        match rng.randrange(9):
             case 8:
                 dirty.punch(offset, size)
                 model.put(offset, bytes(size))
@@ -86,15 +86,15 @@ def test_against_a_plain_array(seed: int) -> None:
                 dirty.take_over(newer)
                 model.put(offset + 1, data)
             case _:
-                landing.room[:size] = data
-                kept = landing.keep(size)
-                if kept is None:
-                    dirty.write(offset, landing.room[:size])
+                buffer.room[:size] = data
+                slab_slice = buffer.keep(size)
+                if slab_slice is None:
+                    dirty.write(offset, buffer.room[:size])
                 else:
-                    dirty.keep(offset, kept)
+                    dirty.keep(offset, slab_slice)
                 model.put(offset, data)
                 offset += size
-        landing.room[:] = bytes(len(landing.room))  # whatever lands next
+        buffer.room[:] = bytes(len(buffer.room))  # simulate the next request
     assert content(dirty) == model
     joined = Plain()
     for start, run in dirty.joined():
@@ -106,14 +106,14 @@ def test_against_a_plain_array(seed: int) -> None:
     assert joined == model
 
 
-def test_what_lands_side_by_side_is_one_run() -> None:
-    landing = Landing(room_bytes=1 << 20, bytes_max=32 << 20)
+def test_adjacent_slab_slices_merge_into_one_run() -> None:
+    buffer = Landing(room_bytes=1 << 20, bytes_max=32 << 20)
     dirty = Dirty()
     for number in range(8):
-        landing.room[:1] = bytes([number])
-        kept = landing.keep(1 << 20)
-        assert kept is not None
-        dirty.keep(number << 20, kept)
+        buffer.room[:1] = bytes([number])
+        slab_slice = buffer.keep(1 << 20)
+        assert slab_slice is not None
+        dirty.keep(number << 20, slab_slice)
     assert [len(run) for _, run in dirty.runs()] == [SLAB_BYTES]
     offset, whole = dirty.take_first()
     assert (offset, len(whole), bool(dirty)) == (0, SLAB_BYTES, False)
@@ -123,34 +123,34 @@ def test_what_lands_side_by_side_is_one_run() -> None:
 def test_a_run_that_was_taken_never_grows() -> None:
     dirty = Dirty()
     dirty.write(0, b"old")
-    _, kept = dirty.take_first()
+    _, slab_slice = dirty.take_first()
     taken = Dirty()
-    taken.keep(0, kept)
+    taken.keep(0, slab_slice)
     taken.take_over(dirty)
     taken.write(3, b"new")
-    assert bytes(kept.view) == b"old"
+    assert bytes(slab_slice.view) == b"old"
     plain = Plain()
     plain.put(0, b"oldnew")
     assert content(taken) == plain
     assert RUN_BYTES_MAX > 6
 
 
-def test_slabs_are_bounded_used_again_and_given_up() -> None:
-    landing = Landing(room_bytes=1 << 20, bytes_max=2 * SLAB_BYTES)
+def test_slabs_are_limited_reused_and_freed() -> None:
+    buffer = Landing(room_bytes=1 << 20, bytes_max=2 * SLAB_BYTES)
     held: list[Kept] = []
-    while (kept := landing.keep(1 << 20)) is not None:
-        held.append(kept)
-    assert len(held) == 15  # the room that is left is where the next request lands
-    assert landing.keep(KEPT_BYTES_MIN - 1) is None
+    while (slab_slice := buffer.keep(1 << 20)) is not None:
+        held.append(slab_slice)
+    assert len(held) == 15  # the rest is reserved for the next request
+    assert buffer.keep(KEPT_BYTES_MIN - 1) is None
     first = id(held[0].slab.obj)
-    del held[:8], kept
-    again = landing.keep(1 << 20)
+    del held[:8], slab_slice
+    again = buffer.keep(1 << 20)
     assert again is not None
-    assert id(landing.room.obj) == first
+    assert id(buffer.room.obj) == first
     del held, again
-    landing.trim()
-    assert id(landing.room.obj) == first
-    landing.room[:2] = b"ok"
-    kept = landing.keep(KEPT_BYTES_MIN)
-    assert kept is not None
-    assert bytes(kept.view[:2]) == b"ok"
+    buffer.trim()
+    assert id(buffer.room.obj) == first
+    buffer.room[:2] = b"ok"
+    slab_slice = buffer.keep(KEPT_BYTES_MIN)
+    assert slab_slice is not None
+    assert bytes(slab_slice.view[:2]) == b"ok"

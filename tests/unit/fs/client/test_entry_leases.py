@@ -1,4 +1,4 @@
-"""WRITE leases on the entries of directories: taken together, for whoever goes through a tree."""
+"""Tests for batched WRITE lease requests during tree traversals."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DIRECTORIES = 120
 
 
 async def make_tree(files: Files) -> int:
-    """Make directories that each have three files and a directory with one more."""
+    """Create directories that each hold three files and a subdirectory with one file."""
     await files.getattr(ROOT_INO)
     top = (await files.mkdir(ROOT_INO, b"top", 0o755)).ino
     for number in range(DIRECTORIES):
@@ -33,38 +33,38 @@ async def make_tree(files: Files) -> int:
     return top
 
 
-async def go_through(files: Files, directory: int, way: str) -> int:
-    """Do as `rm -r` or `chmod -R` below a directory; give how many entries there were."""
+async def traverse(files: Files, directory: int, pattern: str) -> int:
+    """Emulate `rm -r` or `chmod -R` on a directory; return the number of entries."""
     seen = 0
     handle = await files.opendir(directory)
     for entry in await files.readdir(handle, 0):
         seen += 1
-        if way == "mode":
+        if pattern == "mode":
             await files.setattr(entry.ino, mode=0o700)
         if entry.kind == stat.S_IFDIR:
-            seen += await go_through(files, entry.ino, way)
-        if way == "remove" and entry.kind == stat.S_IFDIR:
+            seen += await traverse(files, entry.ino, pattern)
+        if pattern == "remove" and entry.kind == stat.S_IFDIR:
             await files.rmdir(directory, entry.name)
-        elif way == "remove":
+        elif pattern == "remove":
             await files.unlink(directory, entry.name)
     await files.releasedir(handle)
     return seen
 
 
-@pytest.mark.parametrize("way", ["remove", "mode"])
-def test_who_goes_through_a_tree_does_not_ask_for_each_directory(way: str) -> None:
+@pytest.mark.parametrize("pattern", ["remove", "mode"])
+def test_tree_traversal_batches_directory_leases(pattern: str) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         top = await make_tree(a)
-        kept = await a.open((await a.walk("/top/d7/in/x")).ino, os.O_RDWR)
+        fh = await a.open((await a.walk("/top/d7/in/x")).ino, os.O_RDWR)
         before = world.calls("meta.mutate", "b")
-        assert await go_through(b, top, way) == 6 * DIRECTORIES
+        assert await traverse(b, top, pattern) == 6 * DIRECTORIES
         await b.sync()
         assert world.calls("meta.mutate", "b") - before < DIRECTORIES
-        await a.write(kept, 0, b"still")
-        assert await a.read(kept, 0, 10) == b"still"
+        await a.write(fh, 0, b"still")
+        assert await a.read(fh, 0, 10) == b"still"
         left = await a.list_directory("/top")
-        if way == "remove":
+        if pattern == "remove":
             assert left == []
         else:
             paths = ("/top/d0", "/top/d99/in", "/top/d119/in/x")
@@ -73,8 +73,8 @@ def test_who_goes_through_a_tree_does_not_ask_for_each_directory(way: str) -> No
     run(scenario, seeds=1)
 
 
-def test_a_directory_is_delegated_whose_name_is_in_another_shard(monkeypatch: Any) -> None:
-    """As those in the root are: what follows them cannot be taken with them."""
+def test_directory_with_a_parent_in_another_shard_is_delegated(monkeypatch: Any) -> None:
+    """Top-level directories are in other shards, so their leases cannot be batched."""
     monkeypatch.setattr(entry_leases, "shard_of", lambda ino: ino == ROOT_INO)
 
     async def scenario(world: World) -> None:
@@ -92,7 +92,7 @@ def test_a_directory_is_delegated_whose_name_is_in_another_shard(monkeypatch: An
 
 
 @pytest.mark.parametrize("by", ["name", "ino"])
-def test_leases_are_taken_in_the_order_in_which_entries_go(by: str) -> None:
+def test_leases_are_batched_in_removal_order(by: str) -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a", writable=200, delegated=200)
         await files.getattr(ROOT_INO)
@@ -113,9 +113,9 @@ def test_leases_are_taken_in_the_order_in_which_entries_go(by: str) -> None:
     run(scenario, seeds=1)
 
 
-@pytest.mark.parametrize("way", ["mode", "replace"])
-def test_who_changes_one_file_after_the_other_does_not_ask_for_each(way: str) -> None:
-    """As `chmod -R`, and as `sed -i`, compilers and rsync, which rename over what is there."""
+@pytest.mark.parametrize("pattern", ["mode", "replace"])
+def test_sequential_file_changes_batch_their_leases(pattern: str) -> None:
+    """Emulates `chmod -R`, and tools that rename over files (`sed -i`, compilers, rsync)."""
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
@@ -128,7 +128,7 @@ def test_who_changes_one_file_after_the_other_does_not_ask_for_each(way: str) ->
             listed += page
         before = world.calls("meta.mutate", "b")
         for entry in listed:
-            if way == "mode":
+            if pattern == "mode":
                 await b.setattr(entry.ino, mode=0o640)
             else:
                 await b.mknod(top, b"new", 0o640)
@@ -140,11 +140,11 @@ def test_who_changes_one_file_after_the_other_does_not_ask_for_each(way: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["page by page", "when all are listed", "by inode"])
-def test_leases_are_taken_together_in_a_directory_too_large_for_the_cache(way: str) -> None:
-    """As by `os.scandir`, `shutil.rmtree` and `rm -r`.
+@pytest.mark.parametrize("pattern", ["page by page", "when all are listed", "by inode"])
+def test_leases_are_batched_in_a_directory_too_large_for_the_cache(pattern: str) -> None:
+    """Emulates the removal orders of `os.scandir`, `shutil.rmtree` and `rm -r`.
 
-    They were taken 256 at a time for nothing: a million names went at 20 a second.
+    Mispredicted batches of 256 leases would slow a million-entry directory to 20 removals a second.
     """
 
     async def scenario(world: World) -> None:
@@ -170,9 +170,9 @@ def test_leases_are_taken_together_in_a_directory_too_large_for_the_cache(way: s
         while page := await files.readdir(handle, cookie, 500):
             cookie = page[-1].cookie
             listed += page
-            if way == "page by page":
+            if pattern == "page by page":
                 await remove(listed)
-            elif way == "by inode" and len(listed) >= 1500:
+            elif pattern == "by inode" and len(listed) >= 1500:
                 await remove(sorted(listed, key=lambda e: e.ino))
         await remove(listed)
         await files.rmdir(ROOT_INO, b"top")
@@ -190,7 +190,7 @@ def test_leases_are_taken_together_in_a_directory_too_large_for_the_cache(way: s
     run(scenario, seeds=1)
 
 
-def test_leases_on_what_others_made_are_taken_in_growing_groups() -> None:
+def test_lease_batches_grow_on_files_of_another_client() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
@@ -199,23 +199,23 @@ def test_leases_on_what_others_made_are_taken_in_growing_groups() -> None:
             await a.write_file(f"/d/{i}", b"%d" % i)
         await a.sync()
         await trio.sleep(1)
-        kept = await a.open((await a.walk("/d/150")).ino, os.O_RDONLY)
+        fh = await a.open((await a.walk("/d/150")).ino, os.O_RDONLY)
         listed = await b.list_directory("/d")
-        a.client.delegations.recalled(d)  # a is not to take it back at once
+        a.client.delegations.recalled(d)  # keeps a from reacquiring the delegation at once
         before = world.calls("meta.mutate", "b")
         for entry in listed:
             await b.unlink(d, entry.name)
         await b.sync()
         assert world.calls("meta.mutate", "b") - before < 30
         assert read.listing(world.shared.state, d, 0, 10)[0] == ()
-        assert await a.read(kept, 0, 10) == b"150"
+        assert await a.read(fh, 0, 10) == b"150"
         await b.write_file("/d/new", b"x")
         assert await a.read_file("/d/new") == b"x"
 
     run(scenario)
 
 
-def test_a_lease_taken_with_others_is_written_under() -> None:
+def test_batched_lease_allows_writes() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)

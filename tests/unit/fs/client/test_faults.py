@@ -1,4 +1,4 @@
-"""The client when replies are lost, leaders change, sessions expire and recalls race."""
+"""Tests the client with lost replies, leader changes, expired sessions and racing recalls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cfs.fs.client.files import Files
 from tests.unit.fs.client.world import World, run
 
 
-def test_lost_replies_take_effect_once() -> None:
+def test_operations_with_lost_replies_take_effect_once() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         rng = random.Random(3)
@@ -67,7 +67,7 @@ def test_leader_change_keeps_caches_and_dirty_data() -> None:
     run(scenario)
 
 
-def test_silent_leader_is_left() -> None:
+def test_client_fails_over_from_an_unresponsive_leader() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.mkdir(1, b"d", 0o755)
@@ -81,7 +81,7 @@ def test_silent_leader_is_left() -> None:
     run(scenario)
 
 
-def test_no_answer_past_the_deadline() -> None:
+def test_operations_time_out_at_the_deadline() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", patience_s=20.0)
         await a.getattr(1)
@@ -95,7 +95,7 @@ def test_no_answer_past_the_deadline() -> None:
         world.silent.clear()
         await trio.sleep(30)
         assert await a.mkdir(1, b"y", 0o755)
-        # the first was on its way: its number was repeated until answered
+        # The first mkdir was in flight, so it was retried until it got a reply.
         assert (await a.lookup(1, b"x")).mode
 
     run(scenario)
@@ -111,14 +111,14 @@ def test_caches_are_not_trusted_past_the_term() -> None:
         await a.rmdir(1, b"d")  # waits until b's term is over
         got: list[int] = []
 
-        async def ask() -> None:
+        async def walk() -> None:
             try:
                 await b.walk("/d")
             except FsError as error:
                 got.append(error.errno)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask)
+            nursery.start_soon(walk)
             await trio.sleep(5)
             assert not got
             world.cut.clear()
@@ -128,7 +128,7 @@ def test_caches_are_not_trusted_past_the_term() -> None:
 
 
 async def cut_off_while_dirty(world: World, a: Files, at: int) -> tuple[int, Attr]:
-    """Have client a write 20 bytes of /f durably and one more at `at`, then cut it off."""
+    """Sync 20 bytes to /f, write one dirty byte at `at`, then partition client a."""
     fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
     await a.write(fh, 0, b"x" * 20)
     await a.fsync(fh)
@@ -137,7 +137,7 @@ async def cut_off_while_dirty(world: World, a: Files, at: int) -> tuple[int, Att
     return fh, attr
 
 
-def test_expired_with_dirty_data_unchanged_is_committed() -> None:
+def test_dirty_data_is_committed_after_expiry_if_the_file_is_unchanged() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, _ = await cut_off_while_dirty(world, a, 20)
@@ -149,7 +149,7 @@ def test_expired_with_dirty_data_unchanged_is_committed() -> None:
     run(scenario)
 
 
-def test_expired_with_dirty_data_overtaken_is_lost_loudly() -> None:
+def test_dirty_data_loss_after_expiry_is_reported() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -173,7 +173,7 @@ def test_expired_with_dirty_data_overtaken_is_lost_loudly() -> None:
     run(scenario)
 
 
-def test_a_write_that_waited_while_earlier_bytes_were_lost_says_so() -> None:
+def test_blocked_write_reports_the_loss_of_earlier_data() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, _ = await cut_off_while_dirty(world, a, 0)
@@ -181,32 +181,32 @@ def test_a_write_that_waited_while_earlier_bytes_were_lost_says_so() -> None:
         other = await b.open((await b.walk("/f")).ino, os.O_RDWR)
         await b.write(other, 2, b"z")
         await b.fsync(other)
-        told: list[int | None] = []
+        errors: list[int | None] = []
 
         async def append() -> None:
             with pytest.raises(FsError) as caught:
                 await a.write(fh, 20, b"later")
-            told.append(caught.value.errno)
+            errors.append(caught.value.errno)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(append)
             await trio.sleep(1)
-            assert not told
+            assert not errors
             world.cut.clear()
-        assert told == [errno.EIO]
+        assert errors == [errno.EIO]
         assert await b.read_file("/f") == b"xxz" + b"x" * 17
-        assert await a.write(fh, 20, b"later") == 5  # told once
+        assert await a.write(fh, 20, b"later") == 5  # reported only once
 
     run(scenario)
 
 
 @pytest.mark.parametrize("stopped", [True, False])
-def test_a_leader_that_was_stopped_expires_nobody_for_it(*, stopped: bool) -> None:
+def test_leader_pause_does_not_expire_sessions(*, stopped: bool) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await cut_off_while_dirty(world, a, 20)
         await trio.sleep(4)
-        if stopped:  # as the tick says after SIGSTOP and SIGCONT
+        if stopped:  # as the ticker reports after SIGSTOP and SIGCONT
             next(g for g in world.groups.values() if g.is_leader).stopped(4.0)
         world.cut.clear()
         assert len(await b.read_file("/f")) == 20 + stopped
@@ -214,24 +214,26 @@ def test_a_leader_that_was_stopped_expires_nobody_for_it(*, stopped: bool) -> No
     run(scenario)
 
 
-@pytest.mark.parametrize("look", ["read", "getattr"])
-def test_expired_with_dirty_data_overtaken_is_not_shown_any_more(look: str) -> None:
+@pytest.mark.parametrize("operation", ["read", "getattr"])
+def test_dirty_data_lost_after_expiry_is_no_longer_visible(operation: str) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await cut_off_while_dirty(world, a, 0)
         await b.write_file("/f", b"other", sync=True)
         world.cut.clear()
-        if look == "read":
+        if operation == "read":
             assert await a.read(fh, 0, 100) == b"other"
         assert (await a.getattr(attr.ino)).size == 5
         assert await a.read(fh, 0, 100) == b"other"
-        with pytest.raises(FsError, match="lost while dirty"):
+        with pytest.raises(
+            FsError, match="dirty data was discarded because the WRITE lease was lost"
+        ):
             await a.fsync(fh)
 
     run(scenario)
 
 
-def test_reply_that_crosses_a_recall_is_not_kept() -> None:
+def test_reply_racing_with_a_recall_is_not_cached() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.mkdir(1, b"d", 0o755)
@@ -247,13 +249,13 @@ def test_reply_that_crosses_a_recall_is_not_kept() -> None:
             nursery.start_soon(late)
             await trio.sleep(0.01)
             slow = False
-            await a.mknod(d.ino, b"f", 0o644)  # recalls b while the absence is on its way
+            await a.mknod(d.ino, b"f", 0o644)  # recalls b during its negative lookup
         assert (await b.lookup(d.ino, b"f")).mode
 
     run(scenario)
 
 
-def test_acquire_that_crosses_a_recall_asks_again() -> None:
+def test_acquire_racing_with_a_recall_is_retried() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.write_file("/f", b"0" * 64, sync=True)
@@ -275,11 +277,11 @@ def test_acquire_that_crosses_a_recall_asks_again() -> None:
     run(scenario)
 
 
-def test_two_clients_recalling_each_other_do_not_wait_in_a_ring() -> None:
+def test_mutual_recalls_do_not_deadlock() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        made = [await a.write_file(name, b"-" * 10, sync=True) for name in ("/x", "/y")]
-        inos = [attr.ino for attr in made]
+        created = [await a.write_file(name, b"-" * 10, sync=True) for name in ("/x", "/y")]
+        inos = [attr.ino for attr in created]
         ax, ay = [await a.open(i, os.O_RDWR) for i in inos]
         bx, by = [await b.open(i, os.O_RDWR) for i in inos]
         start = trio.current_time()
@@ -307,9 +309,9 @@ def test_failed_uploads_keep_the_data() -> None:
         await trio.sleep(0.8)
         assert a.client.buffer.used
         assert await a.read(fh, 0, 400_000) == data
-        await a.fsync(fh)  # what was accepted is stored once garbage made room
+        await a.fsync(fh)  # accepted data is stored once space is freed
         assert await a.read(fh, 0, 400_000) == data
-        await trio.sleep(1.1)  # a refusal is believed for a second
+        await trio.sleep(1.1)  # NoSpace blocks writes for a second
         world.data.fail = [Condemned("again", segments=[b"s" * 16])]
         await a.write(fh, 5, b"zz")
         await a.write(fh, 299_999, data)
@@ -320,7 +322,7 @@ def test_failed_uploads_keep_the_data() -> None:
     run(scenario)
 
 
-def test_a_cluster_that_stays_full_is_told_to_who_syncs() -> None:
+def test_fsync_reports_a_cluster_that_stays_full() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -336,7 +338,7 @@ def test_a_cluster_that_stays_full_is_told_to_who_syncs() -> None:
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_a_sync_misses_the_bytes_of_a_removed_file_only_while_it_is_open(*, is_open: bool) -> None:
+def test_sync_reports_lost_data_of_a_removed_file_only_while_open(*, is_open: bool) -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -353,7 +355,7 @@ def test_a_sync_misses_the_bytes_of_a_removed_file_only_while_it_is_open(*, is_o
     run(scenario)
 
 
-def test_a_file_whose_bytes_were_lost_is_as_long_as_what_is_committed() -> None:
+def test_size_reverts_to_the_committed_size_after_data_loss() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -364,7 +366,7 @@ def test_a_file_whose_bytes_were_lost_is_as_long_as_what_is_committed() -> None:
         await trio.sleep(2)
         assert (await a.getattr(attr.ino)).size == 4
         with pytest.raises(FsError):
-            await a.write(fh, 1, b"E")  # is told of the loss
+            await a.write(fh, 1, b"E")  # reports the loss
         await a.write(fh, 1, b"E")
         await a.fsync(fh)
         assert await a.read(fh, 0, 10) == b"kEpt"
@@ -373,26 +375,26 @@ def test_a_file_whose_bytes_were_lost_is_as_long_as_what_is_committed() -> None:
 
 
 @pytest.mark.parametrize("later_ms", range(8))
-def test_on_a_full_cluster_a_cut_file_is_never_shown_as_it_never_was(later_ms: int) -> None:
+def test_truncate_on_a_full_cluster_exposes_no_intermediate_size(later_ms: int) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
         data = random.Random(3).randbytes(140_000)
         await a.write(fh, 0, data[:70_000])
         await a.fsync(fh)
-        await b.getattr(attr.ino)  # it knows the way
+        await b.getattr(attr.ino)  # opens b's session
         await a.write(fh, 70_000, data[70_000:])
         world.data.fail = [NoSpace("full")] * 3
         sizes = []
 
-        async def look() -> None:
+        async def poll_size() -> None:
             await trio.sleep(later_ms / 1000)
             while not sizes or sizes[-1] != 100:
                 sizes.append((await b.getattr(attr.ino)).size)
                 await trio.sleep(0.001)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(look)
+            nursery.start_soon(poll_size)
             await a.setattr(attr.ino, size=100)
         assert set(sizes) <= {140_000, 100}
         assert await b.read(await b.open(attr.ino, os.O_RDONLY), 0, 200) == data[:100]
@@ -400,7 +402,7 @@ def test_on_a_full_cluster_a_cut_file_is_never_shown_as_it_never_was(later_ms: i
     run(scenario)
 
 
-def test_commits_never_wait_behind_names() -> None:
+def test_commits_never_wait_behind_namespace_operations() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await b.make_directories("/d")
@@ -422,7 +424,7 @@ def test_commits_never_wait_behind_names() -> None:
     run(scenario)
 
 
-def test_evicted_leases_are_given_back() -> None:
+def test_evicted_leases_are_released() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", inodes=64, entries=64, writable=16)
         d = await a.mkdir(1, b"d", 0o755)
@@ -435,15 +437,15 @@ def test_evicted_leases_are_given_back() -> None:
         for i in range(120):
             assert await a.read_file(f"/d/{i}") == b"x"
         await trio.sleep(5)
-        led = world.services[1].led(0)
-        assert len(led.table.sessions[1].read) <= 80
-        assert len(led.table.sessions[1].opened) == 0
+        leader = world.services[1].led(0)
+        assert len(leader.table.sessions[1].read) <= 80
+        assert len(leader.table.sessions[1].opened) == 0
 
     run(scenario)
 
 
-def test_an_own_change_across_a_leader_change_is_seen_by_its_own_cache() -> None:
-    """The server recalls nothing for an own change, so its answer must never just be dropped."""
+def test_cache_reflects_own_mutation_across_a_leader_change() -> None:
+    """A client gets no recall for its own mutation, so it must never just drop the reply."""
 
     async def scenario(world: World) -> None:
         a = await world.client("a")
@@ -468,7 +470,7 @@ def test_an_own_change_across_a_leader_change_is_seen_by_its_own_cache() -> None
     run(scenario)
 
 
-def test_an_operation_nobody_waits_for_any_more_is_seen_by_its_own_cache() -> None:
+def test_cache_reflects_a_cancelled_operation() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.list_directory("/")
@@ -484,7 +486,7 @@ def test_an_operation_nobody_waits_for_any_more_is_seen_by_its_own_cache() -> No
     run(scenario)
 
 
-def test_nobody_waits_for_a_client_that_said_goodbye() -> None:
+def test_closed_client_does_not_delay_others() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.list_directory("/")

@@ -1,4 +1,4 @@
-"""What a file knows of its layout after its own commits: never more than is true."""
+"""Tests that a file's cached layout stays correct after its own commits."""
 
 import itertools
 
@@ -22,17 +22,17 @@ def attributes(size, version):
     )  # fmt: skip
 
 
-def written(size, known, tiles):
-    """A file of `size` committed bytes whose layout is known up to `known`."""
+def written(size, cached_end, tiles):
+    """Return a file of `size` committed bytes whose layout is cached up to `cached_end`."""
     file = File(Inode(5))
     file.inode.modes = Lease.READ | Lease.WRITE
     file.take_write(attributes(size, 1))
-    file.learn_tiles(tiles, 0, known)
+    file.learn_tiles(tiles, 0, cached_end)
     return file
 
 
 @pytest.mark.parametrize(
-    ("known", "new"),
+    ("cached_end", "new"),
     [
         (100, [chunk(100, 10), chunk(200, 10)]),  # an append of two runs with a gap between
         (100, [chunk(100, 10), chunk(110, 10)]),
@@ -41,11 +41,11 @@ def written(size, known, tiles):
         (100, [chunk(20, 10), chunk(95, 50), chunk(300, 1)]),
     ],
 )
-def test_tiles_after_a_commit_are_without_gaps(known, new):
-    file = written(known, known, [chunk(0, 60), chunk(60, known - 60)])
-    size = max(known, extents.end_of(new))
+def test_cached_extents_have_no_gaps_after_a_commit(cached_end, new):
+    file = written(cached_end, cached_end, [chunk(0, 60), chunk(60, cached_end - 60)])
+    size = max(cached_end, extents.end_of(new))
     file.committed(new, attributes(size, 2))
-    expected = extents.overlay([chunk(0, 60), chunk(60, known - 60)], new)
+    expected = extents.overlay([chunk(0, 60), chunk(60, cached_end - 60)], new)
     assert file.known_tiles(0, size) in (None, expected)
     file.committed([chunk(0, 1)], attributes(size, 3))
     tiles = file.known_tiles(0, size)
@@ -54,13 +54,13 @@ def test_tiles_after_a_commit_are_without_gaps(known, new):
 
 
 @pytest.mark.parametrize("new", [[chunk(0, 10)], [chunk(64, 10)], [chunk(100, 10)], []])
-def test_what_was_never_asked_for_is_not_taken_for_a_hole(new):
+def test_uncached_range_is_not_treated_as_a_hole(new):
     file = written(1000, 64, [chunk(0, 64)])
     file.committed(new, attributes(1000, 2))
     assert file.known_tiles(500, 600) is None
 
 
-def test_truth_grows_with_appends():
+def test_appends_extend_the_cached_layout():
     file = written(0, 0, [])
     for index in range(5):
         file.committed([chunk(index * 10, 10)], attributes(index * 10 + 10, index + 2))

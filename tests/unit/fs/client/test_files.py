@@ -1,4 +1,4 @@
-"""`Files` against the real metadata service, on virtual time."""
+"""Tests `Files` against the real metadata service, on virtual time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def expect(number: int, waiting) -> None:
     assert caught.value.errno == number
 
 
-def test_names() -> None:
+def test_namespace_operations() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         d = await a.mkdir(1, b"d", 0o755)
@@ -62,7 +62,7 @@ def test_names() -> None:
     run(scenario)
 
 
-def test_cached_answers_cost_no_calls() -> None:
+def test_cache_hits_need_no_calls() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         d = await a.mkdir(1, b"d", 0o755)
@@ -225,7 +225,7 @@ def test_rename_commits_first() -> None:
     run(scenario)
 
 
-def test_commits_gather() -> None:
+def test_commits_are_batched() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         for i in range(60):
@@ -259,14 +259,14 @@ def test_xattrs() -> None:
     run(scenario)
 
 
-def test_extended_attributes_of_what_is_known_wait_for_no_answer() -> None:
+def test_cached_xattrs_are_changed_without_a_round_trip() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
         f = await a.mknod(1, b"f", 0o644)
         await a.sync()
         sent = len(world.log)
-        for number in range(40):  # one more than XATTRS_MAX is for the shard
+        for number in range(40):  # beyond XATTRS_MAX, changes go to the shard
             await a.setxattr(f.ino, b"user.%d" % number, b"%d" % number)
             if number == 20:
                 assert len(world.log) == sent
@@ -277,13 +277,13 @@ def test_extended_attributes_of_what_is_known_wait_for_no_answer() -> None:
         await expect(errno.EPERM, a.setxattr(f.ino, b"trusted.x", b"", caller=Caller(uid=5)))
         await expect(errno.E2BIG, a.setxattr(f.ino, b"user.x", bytes(65_537)))
         await a.setxattr(f.ino, b"user.8", b"x" * 5000)
-        shown = await a.getattr(f.ino)
+        expected = await a.getattr(f.ino)
         for files in (a, b):
             names = await files.listxattr(f.ino)
             assert names == {b"user.%d" % n for n in range(40) if n != 7}
             assert await files.getxattr(f.ino, b"user.39") == b"39"
             assert await files.getxattr(f.ino, b"user.8") == b"x" * 5000
-            assert (await files.getattr(f.ino)) == shown
+            assert (await files.getattr(f.ino)) == expected
 
     run(scenario)
 
@@ -305,7 +305,7 @@ def test_full_cluster_refuses_writes() -> None:
     run(scenario)
 
 
-def test_writers_wait_for_room() -> None:
+def test_writers_wait_at_the_dirty_limit() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", dirty=1 << 20, flush_at=1 << 18)
         fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -322,7 +322,7 @@ def test_writers_wait_for_room() -> None:
     run(scenario)
 
 
-def test_who_copies_much_leaves_room_for_small_files() -> None:
+def test_large_writer_leaves_buffer_space_for_small_files() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", dirty=16 << 20, flush_at=1 << 30, flush_age_s=60)
         large, _ = await a.create_file(1, b"large", 0o644, os.O_RDWR)
@@ -338,7 +338,7 @@ def test_who_copies_much_leaves_room_for_small_files() -> None:
     run(scenario)
 
 
-def test_a_lease_taken_anew_is_not_the_one_that_was_pushed_out() -> None:
+def test_lease_epoch_changes_after_eviction() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a", inodes=8), await world.client("b")
         d = await b.mkdir(1, b"d", 0o755)
@@ -348,7 +348,7 @@ def test_a_lease_taken_anew_is_not_the_one_that_was_pushed_out() -> None:
         await a.readdir(handle, 0, 1)
         before = a.lease_epoch(d.ino)
         assert before is not None
-        for i in range(40):  # pushes the directory out, which gives its lease back
+        for i in range(40):  # evicts the directory, which releases its lease
             await a.getattr((await b.lookup(d.ino, b"%02d" % i)).ino)
         assert a.lease_epoch(d.ino) is None
         await a.readdir(handle, 0, 1)
@@ -357,11 +357,11 @@ def test_a_lease_taken_anew_is_not_the_one_that_was_pushed_out() -> None:
     run(scenario)
 
 
-def test_names_alone_are_listed_without_a_lease_on_each():
+def test_plain_readdir_takes_no_leases_on_entries():
     async def scenario(world: World) -> None:
-        maker, reader = await world.client("a"), await world.client("b")
-        top = (await maker.mkdir(ROOT_INO, b"d", 0o755)).ino
-        inos = {b"%02d" % i: (await maker.mknod(top, b"%02d" % i, 0o644)).ino for i in range(30)}
+        creator, reader = await world.client("a"), await world.client("b")
+        top = (await creator.mkdir(ROOT_INO, b"d", 0o755)).ino
+        inos = {b"%02d" % i: (await creator.mknod(top, b"%02d" % i, 0o644)).ino for i in range(30)}
         listing = await reader.opendir(top)
         names = []
         while page := await reader.readdir(
@@ -375,13 +375,13 @@ def test_names_alone_are_listed_without_a_lease_on_each():
             (e.name, e.cookie, e.kind) for e in names
         ]
         assert all(listed.attr is not None for listed in whole)
-        await maker.unlink(top, b"07")
+        await creator.unlink(top, b"07")
         assert b"07" not in {e.name for e in await reader.readdir(listing, 0, plain=True)}
 
     run(scenario)
 
 
-def test_files_read_in_the_order_of_a_listing_are_asked_for_many_at_once():
+def test_layouts_are_prefetched_in_listing_order():
     async def scenario(world: World) -> None:
         writer = await world.client("a")
         top = (await writer.mkdir(ROOT_INO, b"d", 0o755)).ino
@@ -406,9 +406,9 @@ def test_files_read_in_the_order_of_a_listing_are_asked_for_many_at_once():
             finally:
                 await reader.release(handle)
 
-        for place, ino in enumerate(order):
+        for index, ino in enumerate(order):
             assert await read(ino) == content[ino]
-            if place == 50:  # what was learnt ahead of a file that changes is not told
+            if index == 50:  # a prefetched layout must not be used after the file changes
                 changed = order[52]
                 handle = await writer.open(changed, os.O_WRONLY | os.O_TRUNC)
                 await writer.write(handle, 0, b"new")
@@ -420,7 +420,7 @@ def test_files_read_in_the_order_of_a_listing_are_asked_for_many_at_once():
     run(scenario)
 
 
-def test_pages_written_back_lie_where_they_were_though_the_file_is_open_to_append() -> None:
+def test_page_writeback_ignores_o_append() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR | os.O_APPEND)
@@ -436,7 +436,7 @@ def test_pages_written_back_lie_where_they_were_though_the_file_is_open_to_appen
     run(scenario)
 
 
-def test_a_time_that_is_set_is_no_time_of_change() -> None:
+def test_explicit_mtime_does_not_become_the_ctime() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         future = 1 << 62
@@ -445,7 +445,7 @@ def test_a_time_that_is_set_is_no_time_of_change() -> None:
             await a.write(fh, 0, bytes(size))
             await a.setattr(attr.ino, atime_ns=-5, mtime_ns=future)
             await a.write(fh, 0, b"")
-            for files in (a, a, b):  # not committed, committed, as the shard has it
+            for files in (a, a, b):  # uncommitted, committed, and from the shard
                 seen = await files.getattr(attr.ino)
                 assert (seen.atime_ns, seen.mtime_ns) == (-5, future)
                 assert seen.ctime_ns < future
@@ -458,7 +458,7 @@ def test_a_time_that_is_set_is_no_time_of_change() -> None:
 
 @pytest.mark.parametrize("sizes", [(0,), (300_000, 0)])
 @pytest.mark.parametrize("wait_ms", [0.1, 0.6, 1.2])
-def test_a_layout_asked_for_before_a_resize_is_not_kept(sizes: tuple[int], wait_ms: float) -> None:
+def test_layout_requested_before_a_resize_is_not_cached(sizes: tuple[int], wait_ms: float) -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)

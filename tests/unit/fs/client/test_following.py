@@ -1,4 +1,4 @@
-"""What comes next in a large directory: the same guesses while it changes, at a bounded cost."""
+"""Tests for predicting the next entries of a directory traversal at bounded cost."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ def names(count: int) -> list[Name]:
     return [Name(b"n%d" % n, n + 1, stat.S_IFREG, c, 0) for n, c in enumerate(cookies)]
 
 
-def test_what_follows_is_in_the_order_of_who_goes_through() -> None:
+def test_prediction_follows_the_traversal_order() -> None:
     listed = names(500)
-    following = Following(listed)
-    assert following.after(listed[3], listed[5], 10) == listed[6:16]
+    predictor = Following(listed)
+    assert predictor.after(listed[3], listed[5], 10) == listed[6:16]
     by_cookie = sorted(listed, key=COOKIE)
-    assert following.after(by_cookie[3], by_cookie[5], 10) == by_cookie[6:16]
-    assert following.after(listed[-2], listed[-1], 10) == []
+    assert predictor.after(by_cookie[3], by_cookie[5], 10) == by_cookie[6:16]
+    assert predictor.after(listed[-2], listed[-1], 10) == []
 
 
-def test_it_is_sorted_again_when_as_much_was_missed_as_that_costs() -> None:
+def test_entries_are_sorted_again_when_misses_cost_as_much() -> None:
     small, large = Following(names(10)), Following(names(4 * NAMES_A_MISS))
     small.missed()
     assert small.worn
@@ -36,12 +36,12 @@ def test_it_is_sorted_again_when_as_much_was_missed_as_that_costs() -> None:
     assert large.worn
 
 
-def test_a_listing_stays_sorted_while_names_go() -> None:
-    """Not sorted again, and never different from what sorting would give."""
+def test_listing_stays_sorted_during_removals() -> None:
+    """Removals update a cached listing in place, with the same result as sorting again."""
     rng = random.Random(1)
     inode = Inode(1)
     spare = names(300)
-    kept = 0
+    reused = 0
     for _ in range(2000):
         new = rng.choice(spare)
         if rng.random() < 0.7:
@@ -54,6 +54,6 @@ def test_a_listing_stays_sorted_while_names_go() -> None:
         if inode.listing is None:
             assert new.ino or before is None
             inode.listing = expected
-        kept += inode.listing is before
+        reused += inode.listing is before
         assert inode.listing == expected
-    assert kept > 1000
+    assert reused > 1000

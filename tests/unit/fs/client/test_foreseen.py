@@ -1,4 +1,4 @@
-"""What a kernel may keep of a file stays true while what was written to it is committed."""
+"""Tests that attributes which the kernel may cache stay correct while data is committed."""
 
 from __future__ import annotations
 
@@ -20,48 +20,48 @@ from tests.unit.seeds import seeds
 STEPS = 150
 
 
-async def change(files: Files, fh: int, ino: int, chance: random.Random) -> None:
-    """Change a file in one of the ways there are."""
-    kind, offset = chance.random(), chance.choice((0, 0, 5_000, 70_000))
+async def change(files: Files, fh: int, ino: int, rng: random.Random) -> None:
+    """Apply a random change to a file."""
+    kind, offset = rng.random(), rng.choice((0, 0, 5_000, 70_000))
     if kind < 0.5:
-        await files.write(fh, offset, chance.randbytes(chance.choice((1, 4096, 30_000, 90_000))))
+        await files.write(fh, offset, rng.randbytes(rng.choice((1, 4096, 30_000, 90_000))))
     elif kind < 0.7:
-        await files.setattr(ino, size=chance.choice((0, 0, 3_000, 100_000)))
+        await files.setattr(ino, size=rng.choice((0, 0, 3_000, 100_000)))
     elif kind < 0.8:
         await files.fallocate(fh, PUNCH_HOLE | KEEP_SIZE, offset, 6_000)
     elif kind < 0.9:
-        await files.setattr(ino, mtime_ns=chance.randrange(1 << 60))
+        await files.setattr(ino, mtime_ns=rng.randrange(1 << 60))
     else:
-        await files.setattr(ino, mode=chance.choice((0o600, 0o644)))
+        await files.setattr(ino, mode=rng.choice((0o600, 0o644)))
 
 
 @pytest.mark.parametrize("seed", seeds(12))
-def test_attributes_that_may_be_kept_stay_true(seed: int) -> None:
+def test_cacheable_attributes_stay_correct(seed: int) -> None:
     async def scenario(world: World) -> None:
-        files, chance, dirty = await world.client("a"), random.Random(seed), 0
+        files, rng, dirty = await world.client("a"), random.Random(seed), 0
         for _ in range(STEPS):
-            name = b"%d" % chance.randrange(1 << 60)
+            name = b"%d" % rng.randrange(1 << 60)
             fh, attr = await files.create_file(ROOT_INO, name, 0o644, os.O_RDWR)
-            for _ in range(chance.randrange(1, 5)):
-                await change(files, fh, attr.ino, chance)
-            shown = message.attributes(await files.getattr(attr.ino), 0)
+            for _ in range(rng.randrange(1, 5)):
+                await change(files, fh, attr.ino, rng)
+            cached = message.attributes(await files.getattr(attr.ino), 0)
             if files.trust_left_s(attr.ino):
                 dirty += files.handle(fh).file.unclean
                 for _ in range(4):
-                    await trio.sleep(chance.choice((0, 0.02, 0.3, 2)))
-                    assert message.attributes(await files.getattr(attr.ino), 0) == shown
+                    await trio.sleep(rng.choice((0, 0.02, 0.3, 2)))
+                    assert message.attributes(await files.getattr(attr.ino), 0) == cached
             await files.release(fh)
         assert dirty > STEPS // 10
 
     run(scenario, seeds=1)
 
 
-def test_a_kernel_hears_of_bytes_that_were_lost() -> None:
-    told: set[int] = set()
+def test_data_loss_invalidates_the_kernel_cache() -> None:
+    invalidated: set[int] = set()
 
     class Kernel(SlowKernel):
         async def invalidate(self, ino: int) -> None:
-            told.add(ino)
+            invalidated.add(ino)
 
     async def refuse(*_: Any, **__: Any) -> None:
         raise Refused("no such tenant")
@@ -76,7 +76,7 @@ def test_a_kernel_hears_of_bytes_that_were_lost() -> None:
         with pytest.raises(Refused):
             await files.fsync(fh)
         await trio.sleep(1)
-        assert attr.ino in told
+        assert attr.ino in invalidated
         assert (await files.getattr(attr.ino)).size == 0
 
     run(scenario, seeds=1)

@@ -38,7 +38,7 @@ async def add_until_refused(files, parent: int, accepted: list[bytes]) -> None:
 
 @pytest.mark.parametrize("heeds_the_warning", [True, False])
 def test_operations_that_were_acknowledged_are_stored(monkeypatch, heeds_the_warning) -> None:
-    """Clients of earlier releases do not know the warning."""
+    """Also covers clients of earlier releases, which ignore the shard's disk-full flag."""
     if not heeds_the_warning:
         monkeypatch.setattr(Session, "is_full", lambda _self, _shard: False)
 
@@ -61,7 +61,7 @@ def test_operations_that_were_acknowledged_are_stored(monkeypatch, heeds_the_war
     run(scenario)
 
 
-def test_only_what_needs_space_is_refused_and_only_until_there_is_some() -> None:
+def test_only_operations_that_need_space_are_refused_while_full() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         ino = await add(a, 1, b"kept")
@@ -91,7 +91,7 @@ def test_only_what_needs_space_is_refused_and_only_until_there_is_some() -> None
 
 
 @pytest.mark.parametrize("full_at_first", [True, False])
-def test_a_repeated_request_gets_its_first_answer_though_the_space_has_changed(full_at_first):
+def test_retry_gets_the_original_result_after_free_space_changes(full_at_first):
     async def scenario(world: World) -> None:
         a = await world.client("a")
         await a.client.session.ensure(0, trio.current_time() + 5)

@@ -1,4 +1,4 @@
-"""A session that another process goes on with: open files, nameless ones, locks, numbering."""
+"""Tests for handing a session, its open files and its locks over to another process."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ async def take(world: World, handed: Handed) -> Files:
     return files
 
 
-def test_files_and_locks_go_along() -> None:
+def test_open_files_and_locks_survive_a_handover() -> None:
     async def scenario(world: World) -> None:
         old = await world.client("a")
         fh, attr = await old.create_file(1, b"f", 0o644, os.O_RDWR)
-        nameless, gone = await old.create_file(1, b"g", 0o644, os.O_RDWR)
+        unlinked_fh, unlinked = await old.create_file(1, b"g", 0o644, os.O_RDWR)
         await old.write(fh, 0, b"not committed yet")
-        await old.write(nameless, 0, b"kept")
+        await old.write(unlinked_fh, 0, b"kept")
         await old.unlink(1, b"g")
         await old.setlk(attr.ino, 7, 0, 9, 1, 42, wait=False, fh=fh)
         directory = await old.opendir(1)
@@ -41,8 +41,8 @@ def test_files_and_locks_go_along() -> None:
         mutations = world.calls("meta.mutate")
         new = await take(world, handed)
         assert await new.read(fh, 0, 100) == b"not committed yet"
-        assert await new.read(nameless, 0, 100) == b"kept"
-        assert (await new.getattr(gone.ino)).nlink == 0
+        assert await new.read(unlinked_fh, 0, 100) == b"kept"
+        assert (await new.getattr(unlinked.ino)).nlink == 0
         assert world.calls("meta.mutate") == mutations
         assert [entry.name for entry in await new.readdir(directory, 0)] == [b"f"]
         other = await world.client("b")
@@ -54,13 +54,13 @@ def test_files_and_locks_go_along() -> None:
         await new.write(fh, 0, b"NOT")
         await new.fsync(fh)
         assert await other.read(await other.open(attr.ino, os.O_RDONLY), 0, 3) == b"NOT"
-        made, _ = await new.create_file(1, b"h", 0o644, os.O_RDWR)
-        assert made > max(fh, nameless, directory)
+        new_fh, _ = await new.create_file(1, b"h", 0o644, os.O_RDWR)
+        assert new_fh > max(fh, unlinked_fh, directory)
 
     run(scenario)
 
 
-def test_nothing_is_numbered_while_a_session_is_held() -> None:
+def test_suspended_session_sends_no_mutations() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         fh, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -70,7 +70,7 @@ def test_nothing_is_numbered_while_a_session_is_held() -> None:
         with pytest.raises(FsError):
             await (await world.client("b")).lookup(1, b"d")
         assert world.calls("meta.mutate", "a") == mutations
-        files.keep_on()  # nobody has taken it
+        files.keep_on()  # the handover is aborted
         await files.write(fh, 0, b"on")
         await files.fsync(fh)
         other = await world.client("c")
@@ -79,7 +79,7 @@ def test_nothing_is_numbered_while_a_session_is_held() -> None:
             if any(entry.name == b"d" for entry in await listed(other)):
                 break
         else:
-            pytest.fail("what was put off is never carried out")
+            pytest.fail("the deferred mkdir was never applied")
         assert handed.session == files.client.session.id
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""When a record of a journal is durable; `tests.sim.journals` has whole stories."""
+"""Tests the durability rule for journal records; `tests.sim.journals` has full scenarios."""
 
 from __future__ import annotations
 
@@ -7,22 +7,26 @@ import pytest
 from cfs.core.api.journal import RecordKept
 from cfs.fs.client.buffers.journal import majority
 
-LEADS, FOLLOWS, LATER = RecordKept(term=5, voters=(1, 2, 3)), RecordKept(term=5), RecordKept(term=6)
+LEADER, FOLLOWER, LATER_TERM = (
+    RecordKept(term=5, voters=(1, 2, 3)),
+    RecordKept(term=5),
+    RecordKept(term=6),
+)
 
 
 @pytest.mark.parametrize(
-    ("kept", "nodes"),
+    ("acks", "nodes"),
     [
-        ({3: FOLLOWS, 2: FOLLOWS, 1: LEADS}, [1, 3]),
+        ({3: FOLLOWER, 2: FOLLOWER, 1: LEADER}, [1, 3]),
         ({1: RecordKept(term=5, voters=(1,))}, [1]),
-        ({1: LEADS}, []),
-        ({2: FOLLOWS, 3: FOLLOWS}, []),
-        ({1: LEADS, 2: LATER}, []),
-        ({1: LEADS, 4: FOLLOWS}, []),
-        ({1: RecordKept(term=5, voters=(1, 2, 3, 4)), 2: FOLLOWS}, []),
+        ({1: LEADER}, []),
+        ({2: FOLLOWER, 3: FOLLOWER}, []),
+        ({1: LEADER, 2: LATER_TERM}, []),
+        ({1: LEADER, 4: FOLLOWER}, []),
+        ({1: RecordKept(term=5, voters=(1, 2, 3, 4)), 2: FOLLOWER}, []),
     ],
 )
-def test_it_takes_the_leader_and_a_majority_of_its_voters_in_its_term(
-    kept: dict[int, RecordKept], nodes: list[int]
+def test_durability_needs_the_leader_and_a_majority_in_its_term(
+    acks: dict[int, RecordKept], nodes: list[int]
 ) -> None:
-    assert majority(kept) == nodes
+    assert majority(acks) == nodes

@@ -1,4 +1,4 @@
-"""The table of lease states is what the steps do."""
+"""Tests that the lease transitions match the state table."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ STEPS: dict[Step, Callable[[Leases, Inode], Awaitable[None]]] = {
 
 
 @pytest.mark.parametrize("state", State)
-def test_every_step_leads_where_the_table_says(state: State) -> None:
+def test_transitions_match_the_table(state: State) -> None:
     async def scenario(world: World) -> None:
         client = (await world.client("a")).client
         for number, (step, take) in enumerate(STEPS.items()):
@@ -63,7 +63,7 @@ def test_every_step_leads_where_the_table_says(state: State) -> None:
     run(scenario, seeds=1)
 
 
-def test_one_recall_of_an_inode_follows_the_other() -> None:
+def test_recalls_of_an_inode_are_serialized() -> None:
     async def scenario(world: World) -> None:
         client = (await world.client("a")).client
         order: list[str] = []
@@ -83,14 +83,14 @@ def test_one_recall_of_an_inode_follows_the_other() -> None:
     run(scenario, seeds=1)
 
 
-def test_the_table_that_is_read_is_the_one_that_is_kept() -> None:
+def test_documented_table_matches_the_code() -> None:
     assert states.__doc__ is not None
     rows = re.findall(r"^    (NONE|READ|WRITE|RECALLED) .*?  (\S+ +\S+ +\S+ +\S+ +\S+)$",
                       states.__doc__, re.MULTILINE)  # fmt: skip
-    told = {
+    documented = {
         State[name]: {
             step: State[word] for step, word in zip(Step, words.split(), strict=True) if word != "-"
         }
         for name, words in rows
     }
-    assert told == NEXT
+    assert documented == NEXT

@@ -1,4 +1,4 @@
-"""Whoever lists one directory after the other does not wait for each, and takes nothing away."""
+"""Tests for prefetching directory listings during a traversal."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ DIRECTORIES = 200
 
 async def make_tree(files: Files) -> list[int]:
     top = (await files.mkdir(ROOT_INO, b"top", 0o755)).ino
-    made: list[int] = []
+    directories: list[int] = []
     for number in range(DIRECTORIES):
-        made.append((await files.mkdir(top, b"d%d" % number, 0o755)).ino)
+        directories.append((await files.mkdir(top, b"d%d" % number, 0o755)).ino)
         for name in (b"x", b"y"):
-            await files.mknod(made[-1], name, 0o600)
+            await files.mknod(directories[-1], name, 0o600)
     await files.sync()
-    return made
+    return directories
 
 
 async def find(files: Files, path: str) -> int:
-    found = 0
+    count = 0
     for entry in await files.list_directory(path):
-        found += 1
+        count += 1
         if entry.kind == stat.S_IFDIR:
-            found += await find(files, f"{path}/{entry.name.decode()}")
-    return found
+            count += await find(files, f"{path}/{entry.name.decode()}")
+    return count
 
 
-def test_directories_are_listed_ahead_of_who_goes_through_them() -> None:
+def test_directories_are_prefetched_during_a_traversal() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await make_tree(a)
@@ -48,11 +48,11 @@ def test_directories_are_listed_ahead_of_who_goes_through_them() -> None:
     run(scenario, seeds=1)
 
 
-def test_nobody_gives_a_file_back_for_what_is_only_likely() -> None:
+def test_speculative_listing_recalls_no_leases() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
-        made = await make_tree(a)
-        files = {directory: (await a.lookup(directory, b"x")).ino for directory in made}
+        directories = await make_tree(a)
+        files = {directory: (await a.lookup(directory, b"x")).ino for directory in directories}
         first = (await b.list_directory("/top"))[0]
         await b.list_directory("/top/" + first.name.decode())
         await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""Locks of two clients: in line, interrupted, in circles, over leaders and expired sessions."""
+"""Tests file locks across clients: queueing, cancellation, deadlock, failover and expiry."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.unit.fs.client.world import World, run
 READ, WRITE, NONE = 0, 1, 2
 
 
-def weaker(one: int, other: int) -> int:
-    """Give the kind that excludes less."""
-    return max(one, other, key=(WRITE, READ, NONE).index)
+def weaker(kind: int, other: int) -> int:
+    """Return the weaker of two lock types."""
+    return max(kind, other, key=(WRITE, READ, NONE).index)
 
 
-async def two(world: World) -> tuple[Files, Files, int, int, int]:
-    """Give two clients with one file open in both: its inode and the handles."""
+async def two_clients(world: World) -> tuple[Files, Files, int, int, int]:
+    """Return two clients, the inode of a file open on both, and the two handles."""
     a, b = await world.client("a"), await world.client("b")
     fa, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
     await b.walk("/f")
@@ -39,16 +39,16 @@ async def refused(number: int, call) -> None:
 
 
 async def held(world: World, ino: int, *, flock: bool = False) -> list[tuple[int, int, int, int]]:
-    """List what is locked, what only the clients know included: owner, start, end, kind."""
+    """Return all locks, including locally granted ones, as (owner, start, end, kind)."""
     for files in world.clients.values():
         await files.client.locks.settle_all(trio.current_time() + 60)
-    found = file_locks.holders(world.shared.state, ino, flock=flock)
-    return sorted((h.owner, h.start, h.end, h.kind) for h in found)
+    holders = file_locks.holders(world.shared.state, ino, flock=flock)
+    return sorted((h.owner, h.start, h.end, h.kind) for h in holders)
 
 
-def test_a_lock_keeps_the_other_client_out_and_says_who() -> None:
+def test_lock_excludes_other_clients_and_getlk_reports_it() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 5, 10, 19, WRITE, 77, wait=False)
         await refused(errno.EAGAIN, b.setlk(ino, 5, 0, 10, READ, 1, wait=False))
         await b.setlk(ino, 5, 0, 9, WRITE, 1, wait=False)
@@ -64,9 +64,9 @@ def test_a_lock_keeps_the_other_client_out_and_says_who() -> None:
     run(scenario)
 
 
-def test_waiters_go_first_come_first_served_and_readers_together() -> None:
+def test_waiters_are_served_in_order_and_readers_together() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 99, WRITE, 1, wait=False)
         order: list[str] = []
 
@@ -74,15 +74,15 @@ def test_waiters_go_first_come_first_served_and_readers_together() -> None:
             await files.setlk(ino, owner, 0, 99, kind, 1, wait=True)
             order.append(label)
             await trio.sleep(0.5)
-            if label == "w3":  # nobody overtakes those who wait, not even on what is free now
+            if label == "w3":  # new requests do not overtake waiters, even on a free range
                 await refused(errno.EAGAIN, a.setlk(ino, 70, 0, 9, READ, 1, wait=False))
             await files.setlk(ino, owner, 0, 99, NONE, 1, wait=False)
 
         async with trio.open_nursery() as nursery:
-            wishes = [(b, 2, READ, "r1"), (b, 3, READ, "r2"), (a, 4, WRITE, "w3"),
+            requests = [(b, 2, READ, "r1"), (b, 3, READ, "r2"), (a, 4, WRITE, "w3"),
                       (b, 5, READ, "r4"), (a, 6, WRITE, "w5")]  # fmt: skip
-            for wish in wishes:
-                nursery.start_soon(want, *wish)
+            for request in requests:
+                nursery.start_soon(want, *request)
                 await trio.sleep(0.3)
             await trio.sleep(5)
             assert order == []
@@ -94,9 +94,9 @@ def test_waiters_go_first_come_first_served_and_readers_together() -> None:
     run(scenario)
 
 
-def test_a_cancelled_waiter_leaves_the_line() -> None:
+def test_cancelled_waiter_leaves_the_queue() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 9, READ, 1, wait=False)
         for after in (0.0002, 0.002, 0.3, 2.1, 4.0):
             with trio.move_on_after(after) as scope:
@@ -114,9 +114,9 @@ def test_a_cancelled_waiter_leaves_the_line() -> None:
     run(scenario)
 
 
-def test_an_interrupted_lock_is_undone_to_what_was_there() -> None:
+def test_interrupted_lock_restores_the_previous_ranges() -> None:
     async def scenario(world: World) -> None:
-        a, _, ino, _, _ = await two(world)
+        a, _, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 10, 19, READ, 1, wait=False)
         for after in (0.0, 0.0003, 0.0008, 0.0015, 0.0022, 0.003):
             with trio.move_on_after(after) as scope:
@@ -132,9 +132,9 @@ def test_an_interrupted_lock_is_undone_to_what_was_there() -> None:
     run(scenario, 5)
 
 
-def test_a_circle_is_refused() -> None:
+def test_deadlock_is_refused() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         _, other = await a.create_file(1, b"g", 0o644, os.O_RDWR)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False)
         await b.setlk(other.ino, 2, 0, 9, WRITE, 1, wait=False)
@@ -158,9 +158,9 @@ def test_a_circle_is_refused() -> None:
     run(scenario)
 
 
-def test_an_upgrade_does_not_wait_for_those_who_wait_for_it() -> None:
+def test_upgrade_does_not_queue_behind_its_own_waiters() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 9, READ, 1, wait=False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: b.setlk(ino, 2, 0, 9, WRITE, 1, wait=True))
@@ -176,7 +176,7 @@ def test_an_upgrade_does_not_wait_for_those_who_wait_for_it() -> None:
 
 def test_two_shared_flocks_may_both_become_exclusive_in_turn() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         for files, owner in ((a, 1), (b, 2)):
             await files.setlk(ino, owner, 0, 0, READ, 1, wait=False, flock=True)
         turns: list[int] = []
@@ -194,21 +194,21 @@ def test_two_shared_flocks_may_both_become_exclusive_in_turn() -> None:
     run(scenario)
 
 
-def test_a_refused_conversion_loses_what_it_had() -> None:
+def test_refused_flock_conversion_drops_the_old_lock() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         for files in (a, b):
             await files.setlk(ino, 1, 0, 0, READ, 1, wait=False, flock=True)
         await refused(errno.EAGAIN, a.setlk(ino, 1, 0, 0, WRITE, 1, wait=False, flock=True))
-        await b.setlk(ino, 1, 0, 0, WRITE, 1, wait=False, flock=True)  # else both try for ever
+        await b.setlk(ino, 1, 0, 0, WRITE, 1, wait=False, flock=True)  # else a livelock
         assert len(await held(world, ino, flock=True)) == 1
 
     run(scenario)
 
 
-def test_locks_go_with_their_owner_and_with_the_handle() -> None:
+def test_locks_are_released_with_their_owner_or_handle() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, fa, _ = await two(world)
+        a, b, ino, fa, _ = await two_clients(world)
         second = await a.open(ino, os.O_RDWR)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False, fh=fa)
         await a.setlk(ino, 2, 20, 29, WRITE, 1, wait=False, fh=fa)
@@ -230,9 +230,9 @@ def test_locks_go_with_their_owner_and_with_the_handle() -> None:
     run(scenario)
 
 
-def test_a_new_leader_knows_the_locks_and_the_line() -> None:
+def test_locks_and_wait_order_survive_a_leader_change() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False)
         order: list[int] = []
 
@@ -260,7 +260,7 @@ def test_a_new_leader_knows_the_locks_and_the_line() -> None:
 
 def test_lost_replies_leave_no_lock_behind() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         for turn in range(20):
             world.lose.append(lambda method, _: method in {"meta.mutate", "meta.lockwait"})
             await a.setlk(ino, 1, turn, 50, WRITE, 1, wait=True)
@@ -276,9 +276,9 @@ def test_lost_replies_leave_no_lock_behind() -> None:
     run(scenario)
 
 
-def test_a_dead_client_loses_its_locks_when_somebody_wants_them_and_hears_of_it() -> None:
+def test_partitioned_client_loses_contended_locks_and_reports_it() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, fa, _ = await two(world)
+        a, b, ino, fa, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False)
         world.cut.add("a")
         start = trio.current_time()
@@ -297,30 +297,30 @@ def test_a_dead_client_loses_its_locks_when_somebody_wants_them_and_hears_of_it(
     run(scenario)
 
 
-def test_a_lock_that_was_lost_before_its_answer_came_is_not_believed() -> None:
+def test_lock_lost_before_its_reply_is_not_reported_as_held() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
-        said: list[str] = []
+        a, b, ino, _, _ = await two_clients(world)
+        outcomes: list[str] = []
 
         def lose_one() -> trio.Event:
-            """Lose the reply to the next mutation; give what tells of it."""
+            """Drop the reply to the next mutation; return an event that is set when it happens."""
             lost = trio.Event()
 
-            def is_it(method: str, _request: object) -> bool:
+            def matches(method: str, _request: object) -> bool:
                 if method == "meta.mutate":
                     lost.set()
                 return lost.is_set()
 
-            world.lose.append(is_it)
+            world.lose.append(matches)
             return lost
 
         async def lock(*, wait: bool) -> None:
             try:
                 await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=wait)
             except FsError as error:
-                said.append(errno.errorcode[error.errno])
+                outcomes.append(errno.errorcode[error.errno])
             else:
-                said.append("taken")
+                outcomes.append("taken")
 
         lost = lose_one()
         async with trio.open_nursery() as nursery:
@@ -329,7 +329,7 @@ def test_a_lock_that_was_lost_before_its_answer_came_is_not_believed() -> None:
             world.cut.add("a")
             await b.setlk(ino, 2, 0, 9, WRITE, 1, wait=True)
             world.cut.clear()
-        assert said == ["EAGAIN"]
+        assert outcomes == ["EAGAIN"]
         await b.setlk(ino, 2, 0, 9, NONE, 1, wait=False)
         lost = lose_one()
         async with trio.open_nursery() as nursery:
@@ -339,15 +339,15 @@ def test_a_lock_that_was_lost_before_its_answer_came_is_not_believed() -> None:
             await b.setlk(ino, 2, 0, 9, WRITE, 1, wait=True)
             world.cut.clear()
             await trio.sleep(10)
-            assert said == ["EAGAIN"]
+            assert outcomes == ["EAGAIN"]
             await b.setlk(ino, 2, 0, 9, NONE, 1, wait=False)
-        assert said == ["EAGAIN", "taken"]
+        assert outcomes == ["EAGAIN", "taken"]
         assert await held(world, ino) == [(1, 0, 9, WRITE)]
 
     run(scenario)
 
 
-def test_waiting_is_bounded_for_a_client() -> None:
+def test_lock_waiters_per_client_are_limited() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", lock_waiters=2)
         _, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -363,9 +363,9 @@ def test_waiting_is_bounded_for_a_client() -> None:
     run(scenario, 1)
 
 
-def test_a_dead_waiter_holds_nobody_up_for_long() -> None:
+def test_dead_waiter_blocks_others_only_briefly() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, _ = await two(world)
+        a, b, ino, _, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 9, WRITE, 1, wait=False)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: b.setlk(ino, 2, 0, 9, WRITE, 1, wait=True))
@@ -381,9 +381,9 @@ def test_a_dead_waiter_holds_nobody_up_for_long() -> None:
     run(scenario)
 
 
-def test_who_locks_sees_what_the_holder_before_wrote() -> None:
+def test_lock_holder_sees_the_writes_of_the_previous_holder() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, fa, fb = await two(world)
+        a, b, ino, fa, fb = await two_clients(world)
         count = 0
 
         async def add(files: Files, fh: int, owner: int) -> None:
@@ -403,24 +403,24 @@ def test_who_locks_sees_what_the_holder_before_wrote() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_nobody_ever_holds_what_another_holds(seed: int) -> None:
-    """Random ranges, kinds, interruptions, lost replies and changes of leader."""
+def test_conflicting_locks_are_never_held_together(seed: int) -> None:
+    """Checks mutual exclusion under random locks, cancellations, lost replies and failovers."""
 
     async def scenario(world: World) -> None:
         clients = [await world.client(name) for name in ("a", "b", "c")]
         _, attr = await clients[0].create_file(1, b"f", 0o644, os.O_RDWR)
         ino = attr.ino
         holds: dict[tuple[int, int], list[int]] = {}
-        taken = interrupted = circles = 0
+        taken = interrupted = deadlocks = 0
 
-        def check(who: tuple[int, int], start: int, end: int, kind: int) -> None:
+        def check(holder: tuple[int, int], start: int, end: int, kind: int) -> None:
             for other, have in holds.items():
                 for byte in range(start, end + 1):
-                    if other != who and have[byte] != NONE:
-                        assert kind == have[byte] == READ, (who, other, byte)
+                    if other != holder and have[byte] != NONE:
+                        assert kind == have[byte] == READ, (holder, other, byte)
 
         async def work(client: int, owner: int) -> None:
-            nonlocal taken, interrupted, circles
+            nonlocal taken, interrupted, deadlocks
             rng = random.Random(seed * 100 + client * 10 + owner)
             files = clients[client]
             mine = holds.setdefault((client, owner), [NONE] * 10)
@@ -428,7 +428,7 @@ def test_nobody_ever_holds_what_another_holds(seed: int) -> None:
                 start = rng.randrange(10)
                 end, kind = rng.randrange(start, 10), rng.choice([READ, WRITE, NONE])
                 before = mine[start : end + 1]
-                # what is given up may be another's before this one hears of it
+                # another owner may get a released range before this call returns
                 mine[start : end + 1] = [weaker(kind, b) for b in before]
                 try:
                     with trio.move_on_after(rng.choice([0.001, 0.01, 3.0, 30.0])) as scope:
@@ -436,7 +436,7 @@ def test_nobody_ever_holds_what_another_holds(seed: int) -> None:
                 except FsError as error:
                     if error.errno not in {errno.EAGAIN, errno.EDEADLK}:
                         raise
-                    circles += error.errno == errno.EDEADLK
+                    deadlocks += error.errno == errno.EDEADLK
                     mine[start : end + 1] = before
                 else:
                     if scope.cancelled_caught:
@@ -461,23 +461,23 @@ def test_nobody_ever_holds_what_another_holds(seed: int) -> None:
                 else:
                     world.lose.append(lambda method, _: method in {"meta.mutate", "meta.lockwait"})
 
-        async with trio.open_nursery() as troubled:
-            troubled.start_soon(disturb)
+        async with trio.open_nursery() as faults:
+            faults.start_soon(disturb)
             async with trio.open_nursery() as nursery:
                 for client in range(3):
                     for owner in (1, 2):
                         nursery.start_soon(work, client, owner)
-            troubled.cancel_scope.cancel()
+            faults.cancel_scope.cancel()
         await trio.sleep(1)
         assert await held(world, ino) == []
         assert taken > 60
         assert interrupted > 5
-        assert circles
+        assert deadlocks
 
     run(scenario, 1)
 
 
-def test_who_is_alone_with_a_file_locks_it_without_a_message() -> None:
+def test_uncontended_file_is_locked_without_a_message() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         directory = await a.mkdir(1, b"d", 0o755)
@@ -502,9 +502,9 @@ def test_who_is_alone_with_a_file_locks_it_without_a_message() -> None:
     run(scenario)
 
 
-def test_a_file_that_is_locked_often_is_claimed_until_another_wants_it() -> None:
+def test_frequently_locked_file_is_locked_locally_until_contended() -> None:
     async def scenario(world: World) -> None:
-        a, b, ino, _, fb = await two(world)
+        a, b, ino, _, fb = await two_clients(world)
 
         async def turns(files: Files, count: int) -> int:
             name = "a" if files is a else "b"
@@ -517,10 +517,10 @@ def test_a_file_that_is_locked_often_is_claimed_until_another_wants_it() -> None
         assert await turns(b, 20) < 12
         assert await turns(b, 20) == 0
         assert await turns(a, 1) == 3, "the first is refused, and has the lease recalled"
-        assert await turns(b, 1) == 2, "it is left alone for a while"
+        assert await turns(b, 1) == 2, "local locking backs off after a recall"
         await trio.sleep(3)
         await a.setlk(ino, 1, 50, 50, WRITE, 7, wait=False)
-        assert await turns(b, 10) >= 20, "another has locked it"
+        assert await turns(b, 10) >= 20, "another client holds a lock"
         await a.setlk(ino, 1, 50, 50, NONE, 7, wait=False)
         await trio.sleep(70)
         await turns(b, 8)
@@ -531,7 +531,7 @@ def test_a_file_that_is_locked_often_is_claimed_until_another_wants_it() -> None
     run(scenario)
 
 
-def test_a_lease_that_is_given_back_leaves_no_lock_behind() -> None:
+def test_released_lease_leaves_no_lock_behind() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", writable=8)
         b = await world.client("b")
@@ -540,7 +540,7 @@ def test_a_lease_that_is_given_back_leaves_no_lock_behind() -> None:
             fh, attr = await a.create_file(1, b"f%d" % number, 0o644, os.O_RDWR)
             inos.append(attr.ino)
             await a.setlk(attr.ino, 1, 0, 9, WRITE, 7, wait=False, fh=fh)
-            if number % 2:  # the shard comes to know this one
+            if number % 2:  # report this lock to the shard
                 await a.client.locks.settle(attr.ino, trio.current_time() + 60)
             await a.fsync(fh)
             await a.flush(fh, 1)

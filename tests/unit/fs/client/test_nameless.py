@@ -1,7 +1,8 @@
-"""A change to a file without a name takes nothing along that was done after it.
+"""Tests that changing an unlinked file never loses later operations.
 
-Such a file goes with its last handle. An operation in line that came too late would fail, though
-it was shown as done. A file that could be opened must stay, whenever that happened.
+Such a file is reclaimed after its last close. A queued operation that arrived later would fail
+although it was acknowledged. A file that was opened successfully must survive, whenever the open
+happened.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cfs.fs.meta.shard import led, quota_room, reaper
 from tests.unit.fs.client.world import World, run
 
 LATE_S = 3.5
-"""Longer than between two renewals, shorter than an attempt."""
+"""A request delay longer than the renewal interval but shorter than the call timeout."""
 
 CHANGES = {
     "mode": lambda files, ino: files.setattr(ino, mode=0o600),
@@ -49,14 +50,14 @@ async def removed_and_closed(files: Files, directory: int) -> tuple[int | None, 
     await files.sync_names()
     await files.unlink(directory, b"f")
     files.client.session.trusted_lane(0).hurry()
-    await trio.sleep(0.0001)  # the removal is on its way alone
+    await trio.sleep(0.0001)  # the unlink is now in flight in its own batch
     return None, attr.ino
 
 
 @pytest.mark.parametrize("leader", [None, 2])
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("nameless", [unnamed, removed, removed_and_closed])
-def test_what_follows_a_change_to_a_nameless_file_is_kept(nameless, change, leader) -> None:
+def test_operations_after_a_change_to_an_unlinked_file_are_stored(nameless, change, leader) -> None:
     async def main(world: World) -> None:
         files = await world.client("a")
         directory = (await files.mkdir(1, b"d", 0o755)).ino
@@ -87,9 +88,7 @@ def test_what_follows_a_change_to_a_nameless_file_is_kept(nameless, change, lead
 
 
 @pytest.mark.parametrize("delay_ms", range(8))
-def test_a_file_that_is_opened_while_it_is_reclaimed_is_gone_or_stays(
-    delay_ms, monkeypatch
-) -> None:
+def test_open_racing_with_reclaim_fails_or_keeps_the_file(delay_ms, monkeypatch) -> None:
     monkeypatch.setattr(led, "LINGER_S", 0.0)
     monkeypatch.setattr(reaper, "GATHER_S", 0.0)
 

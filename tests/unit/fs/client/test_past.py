@@ -1,4 +1,4 @@
-"""What a snapshot shows is the same however many read it at once."""
+"""Tests concurrent layout reads of a file in a snapshot."""
 
 import trio
 
@@ -12,10 +12,10 @@ SIZE = 5000
 
 
 class Shards:
-    """Answers for one file of a snapshot, a piece at a time, as slowly as it likes."""
+    """A fake router that returns a snapshot file's layout in pieces, with varying delays."""
 
     def __init__(self):
-        self.asked = 0
+        self.calls = 0
 
     def site(self):
         return 0
@@ -23,9 +23,9 @@ class Shards:
     async def ask(self, _group, method, request, *, deadline):
         del deadline
         if method == "root.snapshots":
-            one = Snapshot(epoch=1, name="one", scope=1, path="/", created_ms=0, schedule="")
-            return GetSnapshotsReply(snapshots=(one,))
-        self.asked += 1
+            snapshot = Snapshot(epoch=1, name="one", scope=1, path="/", created_ms=0, schedule="")
+            return GetSnapshotsReply(snapshots=(snapshot,))
+        self.calls += 1
         await trio.sleep(0.001 * (1 + request.offset % 7))
         start = request.offset - request.offset % PIECE
         extents = tuple(
@@ -36,15 +36,15 @@ class Shards:
         return meta.LayoutReply(at=1, attr=None, extents=extents, end=end, lease=0)
 
 
-def test_readers_of_one_file_at_once_each_get_all_of_their_range():
+def test_concurrent_readers_each_get_their_whole_range():
     shards = Shards()
-    past = Past(shards, lambda: trio.current_time() + 10)
+    view = Past(shards, lambda: trio.current_time() + 10)
     file = PastFile(seen_in(1, 77))
     wrong = []
 
     async def read(offset, stop):
         at = offset - offset % PIECE
-        for tile in await past.tiles(file, offset, stop):
+        for tile in await view.tiles(file, offset, stop):
             if tile.offset != at:
                 wrong.append((offset, stop))
             at = tile.offset + tile.length

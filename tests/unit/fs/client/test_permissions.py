@@ -1,4 +1,4 @@
-"""What callers may do is the same ahead of the shard as at it, and nothing done ahead is lost."""
+"""Tests that permission checks agree between locally applied operations and the shard."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.unit.seeds import seeds
 CALLERS = (None, Caller(1, 1), Caller(2, 1), Caller(2, 2, (1,)), Caller(3, 3), Caller(0, 0))
 MODES = (0o777, 0o770, 0o1777, 0o755, 0o700, 0o2775, 0o3777, 0o666, 0o640, 0o750, 0o6755)
 NAMES = (b"a", b"b", b"c")
-LISTS = tuple(
+ACLS = tuple(
     acl.to_xattr(acl.Acl(owner=7, group=group, other=other, mask=mask, users=users, groups=groups))
     for group, other, mask, users, groups in (
         (5, 0, 7, ((2, 7),), ()),
@@ -33,7 +33,7 @@ LISTS = tuple(
 
 
 class Walk:
-    """One history of operations by many callers, the same for every client it is played to."""
+    """A reproducible random history of operations by several users."""
 
     def __init__(self, seed: int, files: Files) -> None:
         self.rng = random.Random(seed)
@@ -42,11 +42,11 @@ class Walk:
 
     async def begin(self) -> None:
         for name in NAMES:
-            made = await self.files.mkdir(ROOT_INO, name, 0o777, uid=1, gid=1)
-            self.directories.append(made.ino)
+            directory = await self.files.mkdir(ROOT_INO, name, 0o777, uid=1, gid=1)
+            self.directories.append(directory.ino)
 
     async def step(self) -> Any:
-        """Do something; give what it came to."""
+        """Run one random operation and return its outcome."""
         rng, files = self.rng, self.files
         caller = rng.choice(CALLERS)
         uid, gid = (caller.uid, caller.gid) if caller else (0, 0)
@@ -55,12 +55,12 @@ class Walk:
         name, new = rng.choice(NAMES), rng.choice(NAMES)
         mode, kind = rng.choice(MODES), rng.randrange(12)
         flags, times = rng.choice((os.O_RDONLY, os.O_WRONLY, os.O_RDWR)), rng.choice((5, 7))
-        now, value = rng.random() < 0.5, rng.choice(LISTS)
+        now, value = rng.random() < 0.5, rng.choice(ACLS)
         try:
             match kind:
                 case 0 | 1:
-                    made = {"uid": uid, "gid": gid, "umask": 0o022, "caller": caller}
-                    return _shown(await self._make(kind, parent, name, mode, made))
+                    options = {"uid": uid, "gid": gid, "umask": 0o022, "caller": caller}
+                    return _summary(await self._make(kind, parent, name, mode, options))
                 case 2:
                     return await files.unlink(parent, name, caller=caller)
                 case 3:
@@ -68,23 +68,23 @@ class Walk:
                 case 4:
                     return await files.rename(parent, name, to, new, caller=caller)
                 case 5:
-                    there = await files.lookup(parent, name)
-                    return _shown(await files.link(there.ino, to, new, caller=caller))
+                    attr = await files.lookup(parent, name)
+                    return _summary(await files.link(attr.ino, to, new, caller=caller))
                 case 6:
-                    return _shown(await files.lookup(parent, name, caller=caller))
+                    return _summary(await files.lookup(parent, name, caller=caller))
                 case 7:
-                    there = await files.lookup(parent, name)
-                    await files.release(await files.open(there.ino, flags, caller=caller))
+                    attr = await files.lookup(parent, name)
+                    await files.release(await files.open(attr.ino, flags, caller=caller))
                     return None
             target = parent if rng.random() < 0.4 else (await files.lookup(parent, name)).ino
             return await self._set(kind, target, mode, times, value, caller, now=now)
         except FsError as error:
             return errno.errorcode[error.errno]
 
-    async def _make(self, kind: int, parent: int, name: bytes, mode: int, made: Any) -> Attr:
+    async def _make(self, kind: int, parent: int, name: bytes, mode: int, options: Any) -> Attr:
         if kind:
-            return await self.files.mkdir(parent, name, mode, **made)
-        return await self.files.mknod(parent, name, mode, **made)
+            return await self.files.mkdir(parent, name, mode, **options)
+        return await self.files.mknod(parent, name, mode, **options)
 
     async def _set(
         self, kind: int, ino: int, mode: int, times: int, value: bytes, caller: Caller | None, *,
@@ -93,25 +93,25 @@ class Walk:
         files = self.files
         match kind:
             case 8:
-                return _shown(await files.setattr(ino, mode=mode, caller=caller))
+                return _summary(await files.setattr(ino, mode=mode, caller=caller))
             case 9:
-                return _shown(
+                return _summary(
                     await files.setattr(ino, atime_ns=times, mtime_ns=times, now=now, caller=caller)
                 )
             case 10:
-                return _shown(await files.setattr(ino, gid=mode & 3, caller=caller))
+                return _summary(await files.setattr(ino, gid=mode & 3, caller=caller))
             case _:
                 name = acl.DEFAULT if now else acl.ACCESS
                 return await files.setxattr(ino, name, value, caller=caller)
 
 
-def _shown(attr: Attr) -> tuple[Any, ...]:
+def _summary(attr: Attr) -> tuple[Any, ...]:
     return attr.mode, attr.uid, attr.gid, attr.nlink, attr.acl, attr.default_acl
 
 
 @pytest.mark.parametrize("seed", seeds(10))
-def test_ahead_of_the_shard_and_at_it_the_same_is_refused(seed: int) -> None:
-    said: list[list[Any]] = []
+def test_local_and_shard_permission_checks_agree(seed: int) -> None:
+    runs: list[list[Any]] = []
 
     async def play(world: World, *, delegate: bool) -> None:
         files = await world.client("a", delegate=delegate)
@@ -123,21 +123,21 @@ def test_ahead_of_the_shard_and_at_it_the_same_is_refused(seed: int) -> None:
         assert "EIO" not in outcomes
         if delegate:
             other = await world.client("b")
-            for directory in walk.directories:  # what was shown is what is stored
+            for directory in walk.directories:  # cached attributes match the stored ones
                 mine, theirs = await files.getattr(directory), await other.getattr(directory)
-                assert _shown(mine) == _shown(theirs)
-        said.append(outcomes)
+                assert _summary(mine) == _summary(theirs)
+        runs.append(outcomes)
 
     run(functools.partial(play, delegate=True))
     run(functools.partial(play, delegate=False))
-    assert said[0] == said[1], [
-        (index, *pair) for index, pair in enumerate(zip(*said, strict=True)) if pair[0] != pair[1]
+    assert runs[0] == runs[1], [
+        (index, *pair) for index, pair in enumerate(zip(*runs, strict=True)) if pair[0] != pair[1]
     ][:5]
-    refusals = {outcome for outcome in said[0] if isinstance(outcome, str)}
+    refusals = {outcome for outcome in runs[0] if isinstance(outcome, str)}
     assert {"EACCES", "EPERM", "ENOENT"} <= refusals
 
 
-def test_the_bytes_of_a_refused_truncation_stay() -> None:
+def test_refused_truncate_keeps_dirty_data() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         fh, attr = await files.create_file(ROOT_INO, b"f", 0o644, os.O_RDWR, uid=1, gid=1)
@@ -156,14 +156,14 @@ def test_the_bytes_of_a_refused_truncation_stay() -> None:
     run(scenario)
 
 
-def test_numbers_that_nothing_can_have_never_reach_a_lane() -> None:
+def test_out_of_range_values_are_rejected_before_queueing() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        made = await files.mknod(ROOT_INO, b"f", stat.S_IFREG | 0o644)
+        attr = await files.mknod(ROOT_INO, b"f", stat.S_IFREG | 0o644)
         for change in ({"mtime_ns": 1 << 70}, {"atime_ns": -(1 << 64)}, {"uid": 1 << 40}):
             with pytest.raises(FsError) as refused:
-                await files.setattr(made.ino, **change)  # type: ignore[arg-type]
+                await files.setattr(attr.ino, **change)  # type: ignore[arg-type]
             assert refused.value.errno == errno.EINVAL
-        assert (await files.setattr(made.ino, mtime_ns=(1 << 63) - 1)).mtime_ns == (1 << 63) - 1
+        assert (await files.setattr(attr.ino, mtime_ns=(1 << 63) - 1)).mtime_ns == (1 << 63) - 1
 
     run(scenario)

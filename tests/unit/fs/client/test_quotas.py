@@ -1,4 +1,4 @@
-"""A client under quotas: EDQUOT at the write, what was accepted is committed, charges come back."""
+"""Tests client-side quotas: EDQUOT at write time, and release of unused reservations."""
 
 import errno
 import os
@@ -17,14 +17,14 @@ MIB = 1 << 20
 ALICE = Domain(USER, 0)
 
 
-class NoMore:
-    """A root leader that has nothing to share out."""
+class ExhaustedRoot:
+    """A fake root leader that grants no additional quota."""
 
-    asked = 0
+    calls = 0
 
     async def call(self, group, method, request, *, timeout_s):
         await trio.lowlevel.checkpoint()
-        self.asked += 1
+        self.calls += 1
         return MakeRoomReply(made=False)
 
 
@@ -40,27 +40,27 @@ def used(world):
     return quota.usage(world.shared.state, ALICE)
 
 
-def test_a_write_that_does_not_fit_is_refused_and_what_was_accepted_is_kept():
+def test_write_over_quota_is_refused_and_accepted_data_is_stored():
     async def scenario(world):
         for service in world.services.values():
-            service.transactions.leaders = NoMore()
+            service.transactions.leaders = ExhaustedRoot()
         await limit(world, 20 * MIB)
         files = await world.client("a")
         fh, attr = await files.create_file(ROOT_INO, b"f", 0o644, os.O_RDWR)
-        kept = 0
+        written = 0
 
         async def fill():
-            nonlocal kept
-            while kept < 40 * MIB:
-                kept += await files.write(fh, kept, bytes(MIB))
+            nonlocal written
+            while written < 40 * MIB:
+                written += await files.write(fh, written, bytes(MIB))
 
         with pytest.raises(FsError) as error:
             await fill()
         assert error.value.errno == errno.EDQUOT
-        assert 19 * MIB <= kept <= 20 * MIB
+        assert 19 * MIB <= written <= 20 * MIB
         await files.fsync(fh)
-        assert (await files.getattr(attr.ino)).size == kept
-        assert used(world).bytes == kept + 1
+        assert (await files.getattr(attr.ino)).size == written
+        assert used(world).bytes == written + 1
         await files.release(fh)
         await trio.sleep(5)
         assert used(world).held == 0
@@ -72,10 +72,10 @@ def test_a_write_that_does_not_fit_is_refused_and_what_was_accepted_is_kept():
     run(scenario)
 
 
-def test_names_are_refused_at_once_and_charges_do_not_outlive_the_lease():
+def test_creates_are_refused_immediately_and_charges_end_with_the_lease():
     async def scenario(world):
         for service in world.services.values():
-            service.transactions.leaders = NoMore()
+            service.transactions.leaders = ExhaustedRoot()
         a, b = await world.client("a"), await world.client("b")
         await a.mkdir(ROOT_INO, b"before", 0o755)
         await a.sync()
@@ -86,24 +86,24 @@ def test_names_are_refused_at_once_and_charges_do_not_outlive_the_lease():
         assert (await b.getattr(attr.ino)).size == 1
         await b.setattr(attr.ino, size=5)
         await b.sync()
-        assert used(world).held == 0, "the lease went, the charge with it"
+        assert used(world).held == 0, "the charge ends with the lease"
         await a.create_file(ROOT_INO, b"g", 0o644, os.O_RDWR)
-        for again in (a, b):
+        for files in (a, b):
             with pytest.raises(FsError) as error:
-                await again.create_file(ROOT_INO, b"h", 0o644, os.O_RDWR)
+                await files.create_file(ROOT_INO, b"h", 0o644, os.O_RDWR)
             assert error.value.errno == errno.EDQUOT
 
     run(scenario)
 
 
-def test_four_writers_of_two_clients_fill_a_quota_and_keep_all_they_were_promised():
+def test_concurrent_writers_fill_a_quota_without_losing_accepted_data():
     async def scenario(world):
         for service in world.services.values():
-            service.transactions.leaders = NoMore()
+            service.transactions.leaders = ExhaustedRoot()
         limit_bytes = 30 * MIB
         await limit(world, limit_bytes)
         clients = [await world.client(name) for name in ("a", "b")]
-        kept = {}
+        written = {}
 
         async def writer(number):
             files = clients[number % 2]
@@ -111,9 +111,11 @@ def test_four_writers_of_two_clients_fill_a_quota_and_keep_all_they_were_promise
                 path = b"w%d.%d" % (number, name)
                 try:
                     fh, attr = await files.create_file(ROOT_INO, path, 0o644, os.O_WRONLY)
-                    kept[attr.ino] = 0
+                    written[attr.ino] = 0
                     for _ in range(24):
-                        kept[attr.ino] += await files.write(fh, kept[attr.ino], bytes(100_000))
+                        written[attr.ino] += await files.write(
+                            fh, written[attr.ino], bytes(100_000)
+                        )
                     await files.release(fh)
                 except FsError as error:
                     if error.errno != errno.EDQUOT:
@@ -126,25 +128,25 @@ def test_four_writers_of_two_clients_fill_a_quota_and_keep_all_they_were_promise
                 nursery.start_soon(writer, number)
         for files in clients:
             await files.sync()
-        sizes = {ino: (await clients[0].getattr(ino)).size for ino in kept}
-        assert sizes == kept, "nothing accepted is lost"
-        total = sum(kept.values())
+        sizes = {ino: (await clients[0].getattr(ino)).size for ino in written}
+        assert sizes == written, "nothing accepted is lost"
+        total = sum(written.values())
         assert limit_bytes - MIB <= total <= limit_bytes
         await trio.sleep(5)
         entries = (await clients[0].getattr(ROOT_INO)).size
         assert (used(world).bytes, used(world).held) == (total + entries, 0)
-        victim = max(kept, key=lambda ino: kept[ino])
+        victim = max(written, key=lambda ino: written[ino])
         await clients[1].setattr(victim, size=0)
         await clients[1].sync()
-        assert used(world).bytes == total + entries - kept[victim]
+        assert used(world).bytes == total + entries - written[victim]
 
     run(scenario)
 
 
-def test_what_is_truncated_and_written_again_stays_within_its_charge():
+def test_truncated_and_rewritten_file_stays_within_its_charge():
     async def scenario(world):
         for service in world.services.values():
-            service.transactions.leaders = NoMore()
+            service.transactions.leaders = ExhaustedRoot()
         await limit(world, 4 * MIB)
         files = await world.client("a")
         fh, attr = await files.create_file(ROOT_INO, b"f", 0o644, os.O_RDWR)
@@ -168,7 +170,7 @@ def test_what_is_truncated_and_written_again_stays_within_its_charge():
     run(scenario)
 
 
-def test_writers_of_the_same_files_do_not_keep_each_other_from_having_room_charged():
+def test_writers_of_the_same_files_do_not_starve_each_other_of_quota():
     async def scenario(world):
         await limit(world, 20 * MIB)
         clients = [await world.client(name) for name in "abc"]

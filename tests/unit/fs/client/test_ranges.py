@@ -1,4 +1,4 @@
-"""Holes, copies and unnamed files through the client, against a plain byte array."""
+"""Tests holes, range copies and unnamed files against a plain byte array."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def refused(number: int, call) -> None:
     assert caught.value.errno == number
 
 
-def test_fallocate_does_what_its_modes_say() -> None:
+def test_fallocate_modes() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -61,7 +61,7 @@ def test_fallocate_does_what_its_modes_say() -> None:
     run(scenario)
 
 
-def test_a_short_hole_waits_for_no_answer_and_is_a_hole_everywhere() -> None:
+def test_short_hole_is_buffered_and_visible_to_all_clients() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -79,9 +79,12 @@ def test_a_short_hole_waits_for_no_answer_and_is_a_hole_everywhere() -> None:
         want += data[32 * UNIT :] + bytes(10 * UNIT)
         for committed in (False, True):
             assert await a.read(fh, 0, 200 * UNIT) == want
-            shown = await a.getattr(attr.ino)
-            assert shown.size == 110 * UNIT
-            assert shown.allocated - 71 * UNIT in {0, 0 if committed else UNIT}  # b"y" counts twice
+            current = await a.getattr(attr.ino)
+            assert current.size == 110 * UNIT
+            assert current.allocated - 71 * UNIT in {
+                0,
+                0 if committed else UNIT,
+            }  # b"y" counts twice
             assert await a.lseek(fh, 0, os.SEEK_HOLE) == 2 * UNIT
             assert await a.lseek(fh, 2 * UNIT, os.SEEK_DATA) == 8 * UNIT
             assert await a.lseek(fh, 8 * UNIT, os.SEEK_HOLE) == 9 * UNIT
@@ -94,7 +97,7 @@ def test_a_short_hole_waits_for_no_answer_and_is_a_hole_everywhere() -> None:
     run(scenario)
 
 
-def test_seeking_finds_data_and_holes_unwritten_ones_too() -> None:
+def test_lseek_finds_committed_and_uncommitted_data_and_holes() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", layout=UNIT)
         fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
@@ -216,18 +219,18 @@ def test_a_copy_shares_chunks_and_falls_back_when_they_are_being_collected() -> 
         assert await a.copy_file_range(fh, 1000, out, 5, 1 << 40) == 299_000
         state = world.shared.state
         chunks = len(world.data.chunks)
-        found, _ = read.layout(state, copy.ino, 0, 1 << 40, 1 << 20)
-        assert found[0].length == 5
-        assert all(e.kind is ExtentKind.CHUNK for e in found[1:])
+        extents, _ = read.layout(state, copy.ino, 0, 1 << 40, 1 << 20)
+        assert extents[0].length == 5
+        assert all(e.kind is ExtentKind.CHUNK for e in extents[1:])
         assert await a.read(out, 0, 1 << 20) == bytes(5) + data[1000:]
-        segment = found[1].segment
+        segment = extents[1].segment
         assert read.references(state, segment) == 2
         batch = commands.Batch(1, (Condemn(round=1, segments=(segment,)),))
         await world.groups[1].propose(commands.encode_batch(batch))
         again, other = await a.create_file(1, b"h", 0o644, os.O_RDWR)
         assert await a.copy_file_range(out, 0, again, 0, 299_005) == 299_005
         await a.fsync(again)
-        assert len(world.data.chunks) > chunks, "bytes were written anew"
+        assert len(world.data.chunks) > chunks, "the data was written again"
         assert await a.read(again, 0, 1 << 20) == bytes(5) + data[1000:]
         assert (await a.getattr(other.ino)).size == 299_005
         read_only = await a.open(attr.ino, os.O_RDONLY)
@@ -239,7 +242,7 @@ def test_a_copy_shares_chunks_and_falls_back_when_they_are_being_collected() -> 
     run(scenario)
 
 
-def test_a_file_without_a_name_lives_while_it_is_open_and_may_get_one() -> None:
+def test_unnamed_file_lives_while_open_and_can_be_linked() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_unnamed(1, 0o600, os.O_RDWR)
@@ -267,7 +270,7 @@ def test_a_file_without_a_name_lives_while_it_is_open_and_may_get_one() -> None:
     run(scenario)
 
 
-def test_a_copy_of_many_extents_goes_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copy_of_many_extents_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cfs.core.meta.copying.TILES_MAX", 8)
 
     async def scenario(world: World) -> None:

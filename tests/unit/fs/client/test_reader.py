@@ -1,4 +1,4 @@
-"""Reading ahead of a stream."""
+"""Tests for readahead during sequential reads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PIECE = 128 << 10
 LIMITS = {"layout": 4 * MIB, "readahead_min": MIB, "readahead_max": MIB}
 
 
-def test_a_stream_whose_reads_end_in_any_order_never_waits_for_its_extents() -> None:
+def test_reordered_sequential_reads_never_wait_for_a_layout() -> None:
     async def scenario(world: World) -> None:
         writer, reader = await world.client("a"), await world.client("b", **LIMITS)
         fh, attr = await writer.create_file(1, b"f", 0o644, os.O_WRONLY)

@@ -18,7 +18,7 @@ from tests.unit.fs.client.world import World, run
 
 @pytest.fixture
 def refuse(monkeypatch):
-    """Have the shard refuse the operations of one type that match a condition."""
+    """Make the shard refuse the operations of one type that match a condition."""
 
     def refuse(kind, matches=lambda _op: True):
         row = OPERATIONS[kind]
@@ -117,7 +117,7 @@ def test_a_file_whose_link_was_refused_keeps_its_name(refuse) -> None:
     run(scenario)
 
 
-def test_a_refused_attribute_costs_neither_the_data_nor_the_name(refuse) -> None:
+def test_refused_xattr_loses_neither_data_nor_rename(refuse) -> None:
     refuse(meta.SetXattr)
 
     async def scenario(world: World) -> None:
@@ -129,7 +129,7 @@ def test_a_refused_attribute_costs_neither_the_data_nor_the_name(refuse) -> None
     run(scenario)
 
 
-def test_a_request_that_is_refused_whole_costs_only_the_operation_at_fault() -> None:
+def test_refused_request_fails_only_the_faulty_operation() -> None:
     async def scenario(world: World) -> None:
         files, directory = await delegated(world)
 

@@ -1,4 +1,4 @@
-"""A name that is replaced all the time: it is always there, and nobody waits for that to end."""
+"""Tests that a constantly replaced file is always found and does not starve readers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def replace_forever(files: Files, top: int) -> None:
         await trio.sleep(0.001)
 
 
-def test_a_wait_for_what_is_in_line_ends_while_more_is_put_in_line() -> None:
+def test_queue_wait_ends_while_more_operations_are_queued() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         top = (await files.make_directories("/top")).ino
@@ -41,25 +41,25 @@ def test_a_wait_for_what_is_in_line_ends_while_more_is_put_in_line() -> None:
                 await files.client.queue.before_read(request, trio.current_time() + 60)
                 await files.fsyncdir(await files.opendir(top))
                 for _ in range(20):
-                    await files._names._look(top, b"file")
+                    await files._names._lookup_uncached(top, b"file")
             nursery.cancel_scope.cancel()
 
     run(scenario)
 
 
-def test_what_was_replaced_is_there_for_whoever_has_just_looked_its_name_up() -> None:
+def test_replaced_file_stays_usable_after_a_recent_lookup() -> None:
     async def scenario(world: World) -> None:
-        one, other = await world.client("a"), await world.client("b")
-        await one.write_file("/file", b"old")
-        found = await other.lookup(ROOT_INO, b"file")
-        await one.write_file("/new", b"new")
-        await one.rename(ROOT_INO, b"new", ROOT_INO, b"file")
-        await one.sync()
-        assert (await other.lookup(ROOT_INO, b"file")).ino != found.ino
-        assert (await other.getattr(found.ino)).nlink == 0
-        assert stat.S_IMODE((await other.setattr(found.ino, mode=0o600)).mode) == 0o600
-        assert not await other.listxattr(found.ino)
-        handle = await other.open(found.ino, os.O_RDONLY)
+        writer, other = await world.client("a"), await world.client("b")
+        await writer.write_file("/file", b"old")
+        old = await other.lookup(ROOT_INO, b"file")
+        await writer.write_file("/new", b"new")
+        await writer.rename(ROOT_INO, b"new", ROOT_INO, b"file")
+        await writer.sync()
+        assert (await other.lookup(ROOT_INO, b"file")).ino != old.ino
+        assert (await other.getattr(old.ino)).nlink == 0
+        assert stat.S_IMODE((await other.setattr(old.ino, mode=0o600)).mode) == 0o600
+        assert not await other.listxattr(old.ino)
+        handle = await other.open(old.ino, os.O_RDONLY)
         await trio.sleep(2 * LINGER_S)
         assert await other.read(handle, 0, 10) == b"old"
         await other.release(handle)
@@ -69,8 +69,8 @@ def test_what_was_replaced_is_there_for_whoever_has_just_looked_its_name_up() ->
     run(scenario)
 
 
-def test_a_file_is_found_by_its_number_whoever_asks() -> None:
-    """The kernel looks `.` up to open a file handle; a file is no directory to search."""
+def test_any_user_can_look_up_a_file_by_handle() -> None:
+    """The kernel looks up `.` to open a file handle, which must not need search permission."""
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
@@ -84,7 +84,7 @@ def test_a_file_is_found_by_its_number_whoever_asks() -> None:
 
 
 @pytest.mark.parametrize("taken", [False, True])
-def test_a_name_moves_and_leaves_a_whiteout(taken: bool) -> None:  # noqa: FBT001
+def test_rename_can_leave_a_whiteout(taken: bool) -> None:  # noqa: FBT001
     async def scenario(world: World) -> None:
         files = await world.client("a")
         await files.write_file("/old", b"moved")

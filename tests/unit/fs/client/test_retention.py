@@ -1,4 +1,4 @@
-"""Protection between clients: no acknowledged write is lost, and no later one is accepted."""
+"""Tests that making a file immutable keeps acknowledged writes and refuses later ones."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_object_lock_as_a_gateway_uses_it() -> None:
     run(scenario)
 
 
-def test_a_cluster_below_level_4_refuses_by_name() -> None:
+def test_cluster_below_feature_level_4_refuses_chattr() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         with pytest.raises(Refused, match="chattr comes with level 4"):

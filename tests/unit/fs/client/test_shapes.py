@@ -1,4 +1,4 @@
-"""Answers of the wrong shape: the operation fails, and the client goes on."""
+"""Tests that a malformed shard result fails its operation but not the client."""
 
 import errno
 import stat
@@ -11,30 +11,30 @@ from tests.unit.fs.client.world import run
 
 ROOT = 1
 WRONG = {
-    "nothing in it": lambda result: msgspec.structs.replace(result, attrs=(), ino=0),
-    "of another inode": lambda result: msgspec.structs.replace(
+    "empty": lambda result: msgspec.structs.replace(result, attrs=(), ino=0),
+    "wrong inode": lambda result: msgspec.structs.replace(
         result, attrs=tuple(msgspec.structs.replace(a, ino=a.ino + 77) for a in result.attrs), ino=5
     ),
 }
 
 
-def spoil(world, wrong, *, more=False):
-    """Have the shard's successes come wrong; `more`: and more of them than were asked for."""
-    plain = world.serve
+def corrupt_results(world, wrong, *, more=False):
+    """Corrupt the shard's successful results; with `more`, also duplicate them."""
+    original = world.serve
 
     async def serve(node, method, request, peer):
-        answer = await plain(node, method, request, peer)
+        reply = await original(node, method, request, peer)
         if method != "meta.mutate":
-            return answer
-        results = tuple(r if r.error else wrong(r) for r in answer.results)
-        return msgspec.structs.replace(answer, results=results * (2 if more else 1))
+            return reply
+        results = tuple(r if r.error else wrong(r) for r in reply.results)
+        return msgspec.structs.replace(reply, results=results * (2 if more else 1))
 
     world.serve = serve
-    return lambda: setattr(world, "serve", plain)
+    return lambda: setattr(world, "serve", original)
 
 
 async def store(files, ino, data):
-    """Write to a file; give its handle once that is durable."""
+    """Write to a file, sync it, and return its handle."""
     fh = await files.open(ino, 2)
     await files.write(fh, 0, data)
     await files.fsync(fh)
@@ -43,22 +43,22 @@ async def store(files, ino, data):
 
 @pytest.mark.parametrize("more", [False, True])
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG)
-def test_only_the_operation_fails(wrong, more):
+def test_malformed_result_fails_only_its_operation(wrong, more):
     async def scenario(world):
         files = await world.client("a")
-        kept = await files.mknod(ROOT, b"kept", stat.S_IFREG | 0o644)
-        mend = spoil(world, wrong, more=more)
+        existing = await files.mknod(ROOT, b"kept", stat.S_IFREG | 0o644)
+        restore = corrupt_results(world, wrong, more=more)
         with pytest.raises(CfsError) as failure:
-            await store(files, kept.ino, b"lost")
+            await store(files, existing.ino, b"lost")
         assert failure.value.errno == errno.EIO
         for name in (b"one", b"two"):
             try:
                 await files.mkdir(ROOT, name, 0o755)
             except CfsError as error:
                 assert error.errno in (errno.EIO, errno.ENOENT)  # noqa: PT017 - or it works
-        mend()
-        made = await files.mknod(ROOT, b"after", stat.S_IFREG | 0o644)
-        fh = await store(files, made.ino, b"kept")
+        restore()
+        created = await files.mknod(ROOT, b"after", stat.S_IFREG | 0o644)
+        fh = await store(files, created.ino, b"kept")
         assert await files.read(fh, 0, 9) == b"kept"
 
     run(scenario)

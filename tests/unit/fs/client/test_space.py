@@ -1,4 +1,4 @@
-"""What fits, and what a client believes while nobody knows."""
+"""Tests the client's estimate of free space, including when node statistics are missing."""
 
 import pytest
 import trio
@@ -16,7 +16,7 @@ LIMITS = Limits(space_margin=0, patience_s=2)
 
 
 class Root:
-    """Answers `root.status` with the free bytes of each storage node; None: not heard of."""
+    """A fake root leader that reports each node's free bytes; None means no heartbeat."""
 
     def __init__(self, free, states=None, devices=()):
         self.free = free
@@ -32,13 +32,13 @@ class Root:
             )
             for n in ids
         )  # fmt: skip
-        known = ClusterMap(
+        cluster = ClusterMap(
             epoch=1, cluster_id=b"", name="t", site=0, shard_count=1,
             profile=Profile(data=2, parity=1), key_version=1, nodes=nodes, groups=(),
             placement=(tuple(ids),),
         )  # fmt: skip
         return root.Status(
-            map=known, leader=1, nodes=tuple(map(self._node, nodes)), logical_bytes=0, inodes=0,
+            map=cluster, leader=1, nodes=tuple(map(self._node, nodes)), logical_bytes=0, inodes=0,
             inline_bytes=0, health="ok",
         )  # fmt: skip
 
@@ -70,12 +70,12 @@ def run(main):
         ((300, 300, 300), 600),  # all coded
         ((0, 300, 300), 300),  # one is full: two copies
         ((100, 300, 300), 200 + 200),  # coded until it is full, then copies
-        ((0, 0, 300), 0),  # one domain cannot hold what must survive its loss
+        ((0, 0, 300), 0),  # one failure domain cannot provide redundancy
         ((0, 100, 300), 100),
         ((0, 0, 0), 0),
     ],
 )
-def test_what_fits(free, fits):
+def test_usable_free_space(free, fits):
     async def main():
         space = Space(Root([f * MIB for f in free]), Buffer(1 << 40), LIMITS)
         assert await space.check(fits * MIB) or not fits
@@ -84,20 +84,20 @@ def test_what_fits(free, fits):
     run(main)
 
 
-def test_nodes_on_one_file_system_share_its_room():
+def test_nodes_on_one_file_system_share_its_free_space():
     async def main():
-        asked = Root([300 * MIB] * 3, devices=("a", "a", "b"))
-        totals = await Space(asked, Buffer(1 << 40), LIMITS).totals()
+        leader = Root([300 * MIB] * 3, devices=("a", "a", "b"))
+        totals = await Space(leader, Buffer(1 << 40), LIMITS).totals()
         assert totals.free == 150 * MIB * 2
-        assert totals.capacity == totals.free + 3 * 3 * 2 // 3, "what others keep there is not ours"
+        assert totals.capacity == totals.free + 3 * 3 * 2 // 3, "non-CFS data is not counted"
 
     run(main)
 
 
-def test_a_node_that_is_down_has_no_room():
+def test_down_node_has_no_free_space():
     async def main():
-        asked = Root([300 * MIB] * 3, {1: NodeState.DOWN})
-        space = Space(asked, Buffer(1 << 40), LIMITS)
+        leader = Root([300 * MIB] * 3, {1: NodeState.DOWN})
+        space = Space(leader, Buffer(1 << 40), LIMITS)
         assert await space.check(300 * MIB)
         assert not await space.check(300 * MIB + 1)
 
@@ -106,52 +106,52 @@ def test_a_node_that_is_down_has_no_room():
 
 def test_nodes_that_are_down_do_not_make_a_cluster_full():
     async def main():
-        asked = Root([300 * MIB] * 3)
-        space = Space(asked, Buffer(1 << 40), LIMITS)
+        leader = Root([300 * MIB] * 3)
+        space = Space(leader, Buffer(1 << 40), LIMITS)
         assert await space.check(300 * MIB)
-        asked.states = {1: NodeState.DOWN, 2: NodeState.DOWN}
+        leader.states = {1: NodeState.DOWN, 2: NodeState.DOWN}
         await trio.sleep(20)
-        assert await space.check(300 * MIB), "what is written now waits in the buffer"
-        fresh = Space(asked, Buffer(1 << 40), LIMITS)
+        assert await space.check(300 * MIB), "new writes wait in the buffer"
+        fresh = Space(leader, Buffer(1 << 40), LIMITS)
         with pytest.raises(DeadlineExceeded):
             await fresh.check(1)
 
     run(main)
 
 
-def test_nothing_known_is_not_nothing_free():
+def test_unknown_free_space_is_not_zero():
     async def main():
-        asked = Root([None, 300 * MIB, 300 * MIB])
-        space = Space(asked, Buffer(1 << 40), LIMITS)
+        leader = Root([None, 300 * MIB, 300 * MIB])
+        space = Space(leader, Buffer(1 << 40), LIMITS)
         with pytest.raises(DeadlineExceeded):
             await space.check(1)
-        asked.free = [300 * MIB] * 3
+        leader.free = [300 * MIB] * 3
         assert await space.check(1)
-        asked.free = [None] * 3  # another root leader took over
+        leader.free = [None] * 3  # another root leader took over
         await trio.sleep(20)
         assert await space.check(1)
 
     run(main)
 
 
-def test_full_nodes_are_named_to_who_writes():
+def test_full_nodes_are_reported_to_the_uploader():
     async def main():
-        named = []
-        asked = Root([0, 300 * MIB, 300 * MIB])
-        space = Space(asked, Buffer(1 << 40), LIMITS, lambda nodes: named.append(set(nodes)))
+        reported = []
+        leader = Root([0, 300 * MIB, 300 * MIB])
+        space = Space(leader, Buffer(1 << 40), LIMITS, lambda nodes: reported.append(set(nodes)))
         await space.totals()
-        asked.free = [300 * MIB] * 3
+        leader.free = [300 * MIB] * 3
         await trio.sleep(2)
         await space.totals()
-        assert named == [{1}, set()]
+        assert reported == [{1}, set()]
 
     run(main)
 
 
-def test_what_was_stored_since_the_figures_were_made_counts():
+def test_data_stored_since_the_last_statistics_is_counted():
     async def main():
-        asked = Root([300 * MIB] * 3)
-        space = Space(asked, Buffer(1 << 40), LIMITS)
+        leader = Root([300 * MIB] * 3)
+        space = Space(leader, Buffer(1 << 40), LIMITS)
         assert await space.check(600 * MIB)
         space.stored(500 * MIB)
         assert not space.admits(200 * MIB)
@@ -160,22 +160,22 @@ def test_what_was_stored_since_the_figures_were_made_counts():
             space.stored(1)
         assert len(space._stored) <= 1024
         began = trio.current_time()
-        assert await space.check(600 * MIB)  # what the figures say by then includes it
+        assert await space.check(600 * MIB)  # the newer statistics include the stored data
         assert 0 < trio.current_time() - began <= SETTLED_S
 
     run(main)
 
 
-def test_a_full_cluster_says_so_at_once_and_a_nearly_full_one_when_it_is_sure():
+def test_full_cluster_refuses_immediately_and_nearly_full_one_after_a_refresh():
     async def main():
-        asked = Root([30 * MIB] * 3)
-        space = Space(asked, Buffer(1 << 40), LIMITS)
+        leader = Root([30 * MIB] * 3)
+        space = Space(leader, Buffer(1 << 40), LIMITS)
         assert await space.check(60 * MIB)
         began = trio.current_time()
         assert not await space.check(61 * MIB)
         assert trio.current_time() == began
         space.stored(50 * MIB)
-        asked.free = [5 * MIB] * 3
+        leader.free = [5 * MIB] * 3
         assert not await space.check(20 * MIB)
         assert trio.current_time() - began <= SETTLED_S
 

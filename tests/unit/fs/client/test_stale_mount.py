@@ -1,4 +1,4 @@
-"""A client whose session the cluster disowns, as after a restore from a backup, says so."""
+"""Tests how a client reports a session that is invalid after a metadata restore."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Large files on their way while they are written: order, failures, who waits."""
+"""Tests streaming flushes of large files: commit order, failures and truncation."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.unit.fs.client.world import World, run
 PIECE = 256 << 10
 
 
-async def _write(files: Any, fh: int, data: bytes, *, landed: bool) -> None:
-    """Write as a gateway does, copied or where it landed."""
-    landing = files.client.landing
+async def _write(files: Any, fh: int, data: bytes, *, zero_copy: bool) -> None:
+    """Write data like a gateway, either copied or retained in the receive buffer."""
+    buffer = files.client.landing
     for at in range(0, len(data), PIECE):
         piece = data[at : at + PIECE]
-        landing.room[: len(piece)] = piece
-        held: Kept | None = landing.keep(len(piece)) if landed else None
+        buffer.room[: len(piece)] = piece
+        held: Kept | None = buffer.keep(len(piece)) if zero_copy else None
         await files.write(fh, at, piece if held is None else held)
         await trio.sleep(0.001)
 
 
-@pytest.mark.parametrize("landed", [True, False])
-def test_commits_are_prefixes_while_it_is_written(*, landed: bool) -> None:
+@pytest.mark.parametrize("zero_copy", [True, False])
+def test_stream_commits_growing_prefixes(*, zero_copy: bool) -> None:
     data = random.Random(1).randbytes(20 << 20)
 
     async def scenario(world: World) -> None:
@@ -37,7 +37,7 @@ def test_commits_are_prefixes_while_it_is_written(*, landed: bool) -> None:
         fh, _ = await a.create_file(1, b"f", 0o644, os.O_RDWR)
         sizes = []
 
-        async def look() -> None:
+        async def poll_size() -> None:
             while True:
                 await trio.sleep(0.01)
                 file = next(iter(a.client.ownership.files))
@@ -45,21 +45,21 @@ def test_commits_are_prefixes_while_it_is_written(*, landed: bool) -> None:
                     sizes.append(file.base_size)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(look)
-            await _write(a, fh, data, landed=landed)
+            nursery.start_soon(poll_size)
+            await _write(a, fh, data, zero_copy=zero_copy)
             assert await a.read(fh, 19 << 20, 1 << 20) == data[19 << 20 :]
             await a.fsync(fh)
             nursery.cancel_scope.cancel()
         assert a.client.buffer.used == 0
         assert sizes == sorted(sizes)
-        assert len(set(sizes)) > 2, "it was committed on the way"
+        assert len(set(sizes)) > 2, "data was committed while the file was being written"
         assert await b.read_file("/f") == data
 
     run(scenario)
 
 
 @pytest.mark.parametrize("error", [Unavailable("x"), NoSpace("x"), Condemned("x", segments=[b"s"])])
-def test_what_fails_on_the_way_is_dirty_again(error: CfsError) -> None:
+def test_failed_stream_data_becomes_dirty_again(error: CfsError) -> None:
     data = random.Random(2).randbytes(12 << 20)
 
     async def scenario(world: World) -> None:
@@ -85,25 +85,25 @@ def test_what_fails_on_the_way_is_dirty_again(error: CfsError) -> None:
     run(scenario)
 
 
-def test_it_makes_way_for_a_truncation_and_goes_on() -> None:
+def test_stream_yields_to_a_truncate_and_resumes() -> None:
     data = random.Random(3).randbytes(16 << 20)
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a", flush_at=4 << 20), await world.client("b")
         fh, attr = await a.create_file(1, b"f", 0o644, os.O_RDWR)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: _write(a, fh, data, landed=True))
+            nursery.start_soon(lambda: _write(a, fh, data, zero_copy=True))
             await trio.sleep(0.03)
             with trio.fail_after(5):
                 assert (await a.setattr(attr.ino, size=3)).size >= 3
         await a.fsync(fh)
-        found = await b.read_file("/f")
-        assert len(found) == len(data)
-        assert found[:3] == data[:3]
-        first = next(at for at in range(3, len(found), PIECE) if any(found[at : at + 64]))
-        assert found[3:first].count(0) >= (first - 3) * 0.9
+        content = await b.read_file("/f")
+        assert len(content) == len(data)
+        assert content[:3] == data[:3]
+        first = next(at for at in range(3, len(content), PIECE) if any(content[at : at + 64]))
+        assert content[3:first].count(0) >= (first - 3) * 0.9
         start = -(-first // PIECE) * PIECE
-        assert found[start:] == data[start:]
+        assert content[start:] == data[start:]
         with pytest.raises(FsError):
             await a.write(fh, 1 << 62, b"x")
         assert STREAM_BYTES_MIN <= 4 << 20

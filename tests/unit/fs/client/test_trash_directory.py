@@ -1,4 +1,4 @@
-"""The trash of a client: all of it can be reached, in order, at a cost that grows as it does."""
+"""Tests that the trash directory lists all entries, in order and at linear cost."""
 
 from __future__ import annotations
 
@@ -22,46 +22,46 @@ from cfs.fs.meta.shard.trash import set_retention
 from tests.unit.fs.client.world import World, run
 
 
-async def thrown(world: World, files: Files, count: int, name: bytes = b"top") -> None:
-    """Remove `count` files of 10 directories, and each third directory."""
+async def fill_trash(world: World, files: Files, count: int, name: bytes = b"top") -> None:
+    """Create and remove `count` files in 10 directories, and every third directory."""
     keep = commands.Batch(world.clock.time_ns(), (commands.SetTrash(keep_s=3600),))
     await world.groups[1].propose(commands.encode_batch(keep))
     top = await files.mkdir(ROOT_INO, name, 0o755)
     for number in range(10):
         folder = await files.mkdir(top.ino, b"d%d" % number, 0o755)
-        for each in range(count // 10):
-            fh, _ = await files.create_file(folder.ino, b"f%d" % each, 0o644, os.O_RDWR)
+        for index in range(count // 10):
+            fh, _ = await files.create_file(folder.ino, b"f%d" % index, 0o644, os.O_RDWR)
             await files.release(fh)
         await files.sync()
-        for each in range(count // 10):
-            await files.unlink(folder.ino, b"f%d" % each)
+        for index in range(count // 10):
+            await files.unlink(folder.ino, b"f%d" % index)
         if number % 3 == 0:
             await files.rmdir(top.ino, b"d%d" % number)
     await files.sync()
 
 
-async def told(files: Files, among: str = "") -> list[dict[str, Any]]:
-    """Read all entries, as `cfs trash list` does."""
-    found: list[dict[str, Any]] = []
+async def trash_entries(files: Files, among: str = "") -> list[dict[str, Any]]:
+    """Read all trash entries, as `cfs trash list` does."""
+    entries: list[dict[str, Any]] = []
     position = "0.0.0" + among
     while position:
         attribute = b"user.cfs.entries." + position.encode()
-        answer = await files.getxattr(TRASH, attribute)
-        if len(answer) > 128:  # as Python, which offers room for so much at first
-            assert await files.getxattr(TRASH, attribute) == answer
-        assert len(answer) <= 65_536
-        page = json.loads(answer)
-        found += page["entries"]
+        value = await files.getxattr(TRASH, attribute)
+        if len(value) > 128:  # like Python, which retries if its first buffer is too small
+            assert await files.getxattr(TRASH, attribute) == value
+        assert len(value) <= 65_536
+        page = json.loads(value)
+        entries += page["entries"]
         position = page["next"]
-    return found
+    return entries
 
 
 async def listed(files: Files, limit: int) -> list[bytes]:
-    """List it as a kernel does that has room for fewer entries than it asks for."""
+    """List the trash like a kernel whose buffer holds only part of each page."""
     handle, cookie, names = await files.opendir(TRASH), 0, []
     while page := await files.readdir(handle, cookie, limit):
         taken = page[: max(1, len(page) * 2 // 3)]
-        names += [one.name for one in taken]
+        names += [listed_entry.name for listed_entry in taken]
         cookie = taken[-1].cookie
     await files.releasedir(handle)
     return names
@@ -75,41 +75,43 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     return
 
 
-def test_everything_is_listed_with_its_path_and_thrown_away_at_once() -> None:
+def test_entries_are_listed_with_paths_and_purged_in_bulk() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        assert await told(files) == []
-        await thrown(world, files, 200)
-        entries = await told(files)
-        wanted = {f"/top/d{n}/f{each}" for n in range(10) for each in range(20)}
+        assert await trash_entries(files) == []
+        await fill_trash(world, files, 200)
+        entries = await trash_entries(files)
+        wanted = {f"/top/d{n}/f{index}" for n in range(10) for index in range(20)}
         wanted |= {f"/top/d{n}" for n in range(0, 10, 3)}
         assert {e["directory"].rstrip("/") + "/" + e["name"] for e in entries} == wanted
         assert [os.fsencode(e["entry"]) for e in entries] == await listed(files, 30)
         assert entries == sorted(entries, key=lambda e: e["removed_ns"]), "the newest comes last"
-        one = entries[77]
-        same = await files.getxattr(TRASH, b"user.cfs.entry." + os.fsencode(one["entry"]))
-        assert json.loads(same) == {name: one[name] for name in one if name != "entry"}
-        parent = one["parent"]
-        among = await told(files, f".{parent}")
+        listed_entry = entries[77]
+        same = await files.getxattr(TRASH, b"user.cfs.entry." + os.fsencode(listed_entry["entry"]))
+        assert json.loads(same) == {
+            name: listed_entry[name] for name in listed_entry if name != "entry"
+        }
+        parent = listed_entry["parent"]
+        among = await trash_entries(files, f".{parent}")
         assert among == [e for e in entries if e["parent"] == parent]
         numbers = b" ".join(b"%d" % e["ino"] for e in among)
         await files.setxattr(TRASH, b"user.cfs.purge", numbers)
-        assert await told(files) == [e for e in entries if e["parent"] != parent]
+        assert await trash_entries(files) == [e for e in entries if e["parent"] != parent]
         with pytest.raises(FsError):
             await files.setxattr(TRASH, b"user.cfs.purge", b"all")
 
     run(scenario, seeds=1)
 
 
-def test_ten_times_as_much_costs_ten_times_as_much() -> None:
+def test_listing_cost_is_linear() -> None:
     calls: list[int] = []
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
         for count in (100, 1000):
-            await thrown(world, files, count, b"%d" % count)
+            await fill_trash(world, files, count, b"%d" % count)
             before = len(world.log)
-            entries = await told(files)
+            entries = await trash_entries(files)
             assert len(entries) >= count
             calls.append(len(world.log) - before)
             purged = world.calls("meta.purge")
@@ -121,20 +123,20 @@ def test_ten_times_as_much_costs_ten_times_as_much() -> None:
     run(scenario, seeds=1)
 
 
-def test_what_is_no_position_and_no_number_is_refused() -> None:
-    """Bits flip in what is asked; what comes of it is an answer or a POSIX error."""
-    chance = random.Random(9)
+def test_invalid_positions_and_inode_numbers_are_refused() -> None:
+    """Trash xattr requests with flipped bits must yield a result or a POSIX error."""
+    rng = random.Random(9)
 
     def changed(value: bytes) -> bytes:
-        spoilt = bytearray(value)
-        for _ in range(chance.choice((1, 1, 3))):
-            spoilt[chance.randrange(len(spoilt))] ^= 1 << chance.randrange(8)
-        return bytes(spoilt)
+        damaged = bytearray(value)
+        for _ in range(rng.choice((1, 1, 3))):
+            damaged[rng.randrange(len(damaged))] ^= 1 << rng.randrange(8)
+        return bytes(damaged)
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        await thrown(world, files, 10)
-        last = (await told(files))[-1]
+        await fill_trash(world, files, 10)
+        last = (await trash_entries(files))[-1]
         refused = 0
         for _ in range(200):
             position = b"0.%d.%d.%d" % (last["removed_ns"], last["ino"], last["parent"])
@@ -150,18 +152,18 @@ def test_what_is_no_position_and_no_number_is_refused() -> None:
     run(scenario, seeds=1)
 
 
-def test_what_was_just_removed_here_is_in_it() -> None:
+def test_queued_removal_appears_in_the_trash() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        await thrown(world, files, 10)
-        before = len(await told(files))
+        await fill_trash(world, files, 10)
+        before = len(await trash_entries(files))
         top = await files.mkdir(ROOT_INO, b"more", 0o755)
         await files.readdir(await files.opendir(top.ino), 0)
         fh, _ = await files.create_file(top.ino, b"f", 0o644, os.O_RDWR)
         await files.release(fh)
         await files.sync()
-        await files.unlink(top.ino, b"f")  # ahead of the shard
-        assert len(await told(files)) == before + 1
+        await files.unlink(top.ino, b"f")  # applied locally and queued
+        assert len(await trash_entries(files)) == before + 1
 
     run(scenario)
 
@@ -181,7 +183,7 @@ def test_every_client_keeps_removed_bytes_once_the_trash_is_turned_on(client: st
         await files.write_file("/d/f", b"text")
         await files.unlink((await files.walk("/d")).ino, b"f")
         await trio.sleep(5)
-        (entry,) = await told(files)
+        (entry,) = await trash_entries(files)
         assert await files.read_file(f"/.snapshots/.trash/{entry['entry']}") == b"text"
 
     run(scenario)
@@ -197,11 +199,13 @@ def test_a_removed_hard_link_is_listed_and_restored(*, delegate: bool) -> None:
         await files.link(file.ino, top, b"goes")
         assert files.try_unlink(top, b"goes") is None
         await files.unlink(top, b"goes")
-        assert [one.name for one in await files.list_directory("/d")] == [b"stays"]
-        (entry,) = await told(files, f".{top}")
+        assert [listed_entry.name for listed_entry in await files.list_directory("/d")] == [
+            b"stays"
+        ]
+        (entry,) = await trash_entries(files, f".{top}")
         assert (entry["name"], entry["file"], entry["size"]) == ("goes", file.ino, 4)
         await files.rename(TRASH, os.fsencode(entry["entry"]), top, b"goes")
         back = await files.walk("/d/goes")
-        assert (back.ino, back.nlink, await told(files)) == (file.ino, 2, [])
+        assert (back.ino, back.nlink, await trash_entries(files)) == (file.ino, 2, [])
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""Taking trees over: whole whatever interrupts it, exact with links, holes, owners, leftovers."""
+"""Tests tree clone and restore: resumption, hard links, ownership and leftover files."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ async def no_pace(_bytes: int) -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def grow(files: Files) -> int:
-    """Make a tree with a little of everything; give its top."""
+async def create_tree(files: Files) -> int:
+    """Create a tree with files, links and attributes; return its root inode."""
     top = await files.make_directories("/from/deep/er")
     for number in range(12):
-        place = ("/from", "/from/deep", "/from/deep/er")[number % 3]
-        await files.write_file(f"{place}/f{number}", b"x" * number * 9000, mode=0o640 + number)
+        directory = ("/from", "/from/deep", "/from/deep/er")[number % 3]
+        await files.write_file(f"{directory}/f{number}", b"x" * number * 9000, mode=0o640 + number)
     twin = await files.walk("/from/f3")
     await files.link(twin.ino, top.ino, b"twin")
     await files.link(twin.ino, (await files.walk("/from")).ino, b"third")
@@ -41,78 +41,78 @@ async def grow(files: Files) -> int:
     return (await files.walk("/from")).ino
 
 
-async def picture(files: Files, path: str) -> dict[str, Any]:
-    """Show a tree: names, attributes, contents, and which names are one file."""
+async def describe_tree(files: Files, path: str) -> dict[str, Any]:
+    """Return a tree's paths with their attributes, contents and hard-link identity."""
     seen: dict[int, str] = {}
-    found: dict[str, Any] = {}
-    left = [""]
-    while left:
-        inside = left.pop()
+    tree: dict[str, Any] = {}
+    pending = [""]
+    while pending:
+        inside = pending.pop()
         attr = await files.walk(path + inside, follow=False)
         content: Any = attr.target
         if stat.S_ISREG(attr.mode):
             content = await files.read_file(path + inside)
         elif stat.S_ISDIR(attr.mode):
             listed = sorted(await files.list_directory(path + inside), key=lambda x: x.name)
-            left += [f"{inside}/{os.fsdecode(one.name)}" for one in listed]
+            pending += [f"{inside}/{os.fsdecode(entry.name)}" for entry in listed]
         names = await files.listxattr(attr.ino)
-        found[inside] = (
+        tree[inside] = (
             attr.mode, attr.uid, attr.gid, attr.mtime_ns, attr.nlink, content, names,
             seen.setdefault(attr.ino, inside),
         )  # fmt: skip
-    return found
+    return tree
 
 
-async def take(
+async def run_copy(
     files: Files, source: int, steps: int, cursor: bytes = b"", *, anew: bool = False
 ) -> TreeCopy | None:
-    """Go on for some steps; None when it is through."""
+    """Run a copy for some steps; return it, or None if it finished."""
     mark = b"%d" % files.client.session.id
-    one = TreeCopy(files, restore=False, remove=False, caller=None, mark=mark, pace=no_pace,
+    copy = TreeCopy(files, restore=False, remove=False, caller=None, mark=mark, pace=no_pace,
                  anew=anew)  # fmt: skip
     if cursor:
-        await one.resume(cursor)
+        await copy.resume(cursor)
     else:
-        await one.begin(source, int(ROOT_INO), b"to")
+        await copy.begin(source, int(ROOT_INO), b"to")
     for _ in range(steps):
-        if not await one.step():
+        if not await copy.step():
             return None
-    return one
+    return copy
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2, 3, 5, 8, 13])
-def test_whoever_goes_on_after_an_interruption_makes_it_whole(
+def test_interrupted_copy_resumes_and_completes(
     steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(whole_entries, "PAGE", 3)
 
     async def scenario(world: World) -> None:
-        maker, first, second = [await world.client(name) for name in "abc"]
-        source = await grow(maker)
-        begun = await take(first, source, steps)
+        creator, first, second = [await world.client(name) for name in "abc"]
+        source = await create_tree(creator)
+        begun = await run_copy(first, source, steps)
         assert begun is not None
         cursor = tree_copy.msgspec.msgpack.encode(begun.cursor)
         await first.sync()
-        for _ in range(3):  # done, but not remembered
+        for _ in range(3):  # progress beyond the saved cursor
             await begun.step()
         (await begun._files.create(begun.cursor.way[-1].target, PARTIAL + b"left", 0o100600))[0]
         await first.close()
-        assert await take(second, source, 1000, cursor) is None
+        assert await run_copy(second, source, 1000, cursor) is None
         await second.sync()
-        assert await picture(maker, "/to") == await picture(maker, "/from")
+        assert await describe_tree(creator, "/to") == await describe_tree(creator, "/from")
 
     run(scenario, seeds=1)
 
 
-def test_beside_an_exclusive_mount_nobody_meets_half_a_file(
+def test_exclusive_mount_never_sees_a_partial_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its kernel would keep the size it saw, so a name shows the whole file from the first."""
+    """An exclusive mount caches sizes indefinitely, so files are linked only when complete."""
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        source = await grow(files)
-        wanted = {len(x[5]) for x in (await picture(files, "/from")).values() if x[5]}
+        source = await create_tree(files)
+        wanted = {len(x[5]) for x in (await describe_tree(files, "/from")).values() if x[5]}
         create, link = files.create, files.link
         named: list[int] = []
 
@@ -126,55 +126,55 @@ def test_beside_an_exclusive_mount_nobody_meets_half_a_file(
 
         monkeypatch.setattr(files, "create", creating)
         monkeypatch.setattr(files, "link", linking)
-        assert await take(files, source, 1000, anew=True) is None
+        assert await run_copy(files, source, 1000, anew=True) is None
         assert {size for size in named if size} == wanted - {len("deep/er")}
-        assert await picture(files, "/to") == await picture(files, "/from")
+        assert await describe_tree(files, "/to") == await describe_tree(files, "/from")
 
     run(scenario)
 
 
-def test_what_is_only_in_the_target_goes_when_it_shall() -> None:
+def test_remove_option_deletes_entries_missing_from_the_source() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        source = await grow(files)
-        assert await take(files, source, 1000) is None
+        source = await create_tree(files)
+        assert await run_copy(files, source, 1000) is None
         await files.make_directories("/to/deep/new/er")
         await files.write_file("/to/deep/new/er/file", b"x")
         await files.unlink((await files.walk("/to")).ino, b"f6")
         await files.write_file("/to/f6", b"other")
         await files.unlink((await files.walk("/to")).ino, b"link")
         await files.make_directories("/to/link/dir")
-        one = TreeCopy(files, restore=False, remove=True, caller=None, mark=b"x", pace=no_pace)
-        await one.begin(source, (await files.walk("/to")).ino, b"")
-        while await one.step():
+        copy = TreeCopy(files, restore=False, remove=True, caller=None, mark=b"x", pace=no_pace)
+        await copy.begin(source, (await files.walk("/to")).ino, b"")
+        while await copy.step():
             pass
-        assert await picture(files, "/to") == await picture(files, "/from")
-        assert one.cursor.done.removed == 5
-        assert one.cursor.done.entries == await count(files, source, None)
+        assert await describe_tree(files, "/to") == await describe_tree(files, "/from")
+        assert copy.cursor.done.removed == 5
+        assert copy.cursor.done.entries == await count(files, source, None)
 
     run(scenario)
 
 
-def test_others_than_root_take_what_they_may_and_own_it() -> None:
+def test_unprivileged_copy_checks_permissions_and_belongs_to_the_caller() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        source = await grow(files)
+        source = await create_tree(files)
         home = await files.mkdir(1, b"home", 0o755, uid=5, gid=5)
-        who = Caller(5, 5)
-        one = TreeCopy(files, restore=False, remove=False, caller=who, mark=b"x", pace=no_pace)
-        await one.begin((await files.walk("/from/f6")).ino, home.ino, b"mine")
+        caller = Caller(5, 5)
+        copy = TreeCopy(files, restore=False, remove=False, caller=caller, mark=b"x", pace=no_pace)
+        await copy.begin((await files.walk("/from/f6")).ino, home.ino, b"mine")
         mine = await files.walk("/home/mine")
         assert (mine.uid, mine.gid, mine.size) == (5, 5, 54000)
         with pytest.raises(tree_copy.FsError):
-            await one.begin(source, int(ROOT_INO), b"not-his")
+            await copy.begin(source, int(ROOT_INO), b"not-his")
         with pytest.raises(Refused):
-            await one.begin(source, (await files.walk("/from/deep")).ino, b"into")
+            await copy.begin(source, (await files.walk("/from/deep")).ino, b"into")
 
     run(scenario)
 
 
 async def snapshot(world: World, files: Files, path: str) -> int:
-    """Take a snapshot; give what it shows at a path."""
+    """Take a snapshot and return the inode of `path` in it."""
     await files.sync()
     batch = commands.Batch(world.clock.time_ns(), (commands.TakeSnapshot(epoch=1),))
     await world.groups[1].propose(commands.encode_batch(batch))
@@ -196,8 +196,8 @@ def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(
 
     async def scenario(world: World) -> None:
         user, first, second = [await world.client(name) for name in "abc"]
-        top = await grow(user)
-        before, source = await picture(user, "/from"), await snapshot(world, user, "/from")
+        top = await create_tree(user)
+        before, source = await describe_tree(user, "/from"), await snapshot(world, user, "/from")
         await user.write_file("/from/f3", b"damage")
         await user.unlink(top, b"third")
         await user.rename(top, b"deep", top, b"moved")
@@ -213,7 +213,7 @@ def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(
         await resumed.resume(cursor)
         while await resumed.step():
             pass
-        assert await picture(user, "/from") == before
+        assert await describe_tree(user, "/from") == before
 
     run(scenario, seeds=1)
 
@@ -221,7 +221,7 @@ def test_a_restore_that_is_killed_is_finished_from_its_last_cursor(
 def test_a_restored_name_is_linked_to_its_unchanged_file_outside_the_tree() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        top = await grow(files)
+        top = await create_tree(files)
         source = await snapshot(world, files, "/from/third")
         await files.unlink(top, b"third")
         await restorer(files).begin(source, top, b"third")
@@ -239,12 +239,12 @@ def test_a_user_restores_read_only_directories_and_gains_no_set_id_file() -> Non
         source = await snapshot(world, files, "/home")
         for name in (b"mine", b"theirs"):
             await files.unlink(home.ino, name)
-        one = restorer(files, Caller(5, 5))
-        await one.begin(source, int(ROOT_INO), b"home")
-        while await one.step():
+        copy = restorer(files, Caller(5, 5))
+        await copy.begin(source, int(ROOT_INO), b"home")
+        while await copy.step():
             pass
-        found = [await files.walk(f"/home/{name}") for name in ("", "mine", "theirs")]
-        assert [(stat.S_IMODE(a.mode), a.uid) for a in found] == [
+        attrs = [await files.walk(f"/home/{name}") for name in ("", "mine", "theirs")]
+        assert [(stat.S_IMODE(a.mode), a.uid) for a in attrs] == [
             (0o555, 5),
             (0o6755, 5),
             (0o755, 5),
@@ -253,13 +253,13 @@ def test_a_user_restores_read_only_directories_and_gains_no_set_id_file() -> Non
     run(scenario, seeds=1)
 
 
-def test_a_restore_sets_flags_again_and_names_a_protected_file_in_its_way() -> None:
+def test_restore_sets_flags_and_reports_a_conflicting_protected_file() -> None:
     paths = ("/from/f6", "/from/f3", "/from/deep")
 
     async def restore(files: Files, source: int) -> None:
-        one = restorer(files)
-        await one.begin(source, int(ROOT_INO), b"from")
-        while await one.step():
+        copy = restorer(files)
+        await copy.begin(source, int(ROOT_INO), b"from")
+        while await copy.step():
             pass
 
     async def set_immutable(files: Files, *, on: bool) -> None:
@@ -270,20 +270,22 @@ def test_a_restore_sets_flags_again_and_names_a_protected_file_in_its_way() -> N
         world.map = tree_copy.msgspec.structs.replace(world.map, level=4)
         world.shared.level = 4
         files = await world.client("a")
-        top = await grow(files)
+        top = await create_tree(files)
         await set_immutable(files, on=True)
-        before, source = await picture(files, "/from"), await snapshot(world, files, "/from")
+        before, source = await describe_tree(files, "/from"), await snapshot(world, files, "/from")
         await set_immutable(files, on=False)
         await whole_entries.WholeEntries(files, None).remove(1, b"from", await files.getattr(top))
-        for _ in range(2):  # the second finds them protected, and as they should be
+        for _ in range(2):  # the second run finds the files protected but already correct
             await restore(files, source)
-            assert await picture(files, "/from") == before
+            assert await describe_tree(files, "/from") == before
             assert all(whole_entries.flagged(attr) for attr in [await files.walk(p) for p in paths])
         await set_immutable(files, on=False)
         await files.write_file("/from/f3", b"changed")
         await set_immutable(files, on=True)
         with pytest.raises(tree_copy.FsError, match=r"/from/(f3|third): .*chattr -i"):
             await restore(files, source)
-        assert not [name for name in await picture(files, "/from") if PARTIAL.decode() in name]
+        assert not [
+            name for name in await describe_tree(files, "/from") if PARTIAL.decode() in name
+        ]
 
     run(scenario, seeds=1)

@@ -1,4 +1,4 @@
-"""One task at a time with a file: in order, whoever releases, whoever gives up."""
+"""Tests the FIFO lock: ordering, release by another task, and cancellation."""
 
 from __future__ import annotations
 
@@ -10,43 +10,43 @@ from cfs.fs.client.buffers.turn import Turn
 
 
 async def in_order() -> None:
-    turn, seen = Turn(), []
+    lock, seen = Turn(), []
 
-    async def one(number: int) -> None:
-        async with turn:
+    async def worker(number: int) -> None:
+        async with lock:
             seen.append(number)
             await trio.sleep(0.001)
             assert seen[-1] == number
 
-    turn.acquire_nowait()
+    lock.acquire_nowait()
     async with trio.open_nursery() as nursery:
         for number in range(5):
-            nursery.start_soon(one, number)
+            nursery.start_soon(worker, number)
             await trio.testing.wait_all_tasks_blocked()
-        assert turn.wanted
-        turn.release()
+        assert lock.wanted
+        lock.release()
     assert seen == list(range(5))
-    assert not turn.taken
+    assert not lock.taken
 
 
-def test_tasks_follow_each_other_in_order() -> None:
+def test_tasks_acquire_in_fifo_order() -> None:
     trio.run(in_order)
 
 
 async def giving_up() -> None:
-    turn = Turn()
-    turn.acquire_nowait()
+    lock = Turn()
+    lock.acquire_nowait()
     with pytest.raises(trio.WouldBlock):
-        turn.acquire_nowait()
+        lock.acquire_nowait()
     with trio.move_on_after(0.001) as scope:
-        async with turn:
+        async with lock:
             pass
     assert scope.cancelled_caught
-    assert not turn.wanted
-    turn.release()
-    turn.acquire_nowait()
-    assert turn.taken
+    assert not lock.wanted
+    lock.release()
+    lock.acquire_nowait()
+    assert lock.taken
 
 
-def test_who_gives_up_waiting_holds_up_nobody() -> None:
+def test_cancelled_waiter_does_not_block_others() -> None:
     trio.run(giving_up)

@@ -1,4 +1,4 @@
-"""An own change is in effect before it is answered: others see it then, and so must its client."""
+"""Tests that a client sees its own mutation as soon as others do, even before the reply."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SLOW_S = 0.5
 
 
 async def seen(files: Any) -> dict[str, Any]:
-    """Tell all that a client sees: names, absences, listings, attributes by number."""
+    """Return a client's view of the tree: lookups, listings and attributes."""
     out: dict[str, Any] = {}
     directories = {"/": ROOT}
     for name in (b"d", b"e"):
@@ -32,7 +32,7 @@ async def seen(files: Any) -> dict[str, Any]:
         except FsError:
             out[name.decode()] = None
     for path, ino in directories.items():
-        out[path] = await _figures(files, ino)
+        out[path] = await _stat(files, ino)
         for name in (b"f", b"g", b"h", b"new"):
             try:
                 attr = await files.lookup(ino, name)
@@ -48,13 +48,13 @@ async def seen(files: Any) -> dict[str, Any]:
     return out
 
 
-async def _figures(files: Any, ino: int) -> tuple[int, int, int]:
+async def _stat(files: Any, ino: int) -> tuple[int, int, int]:
     attr = await files.getattr(ino)
     return attr.nlink, attr.size, attr.mtime_ns
 
 
 async def prepared(world: World) -> tuple[Any, Any, dict[str, int]]:
-    """Make two clients that share a tree; give the inodes."""
+    """Return two clients that share a tree, and the tree's inodes."""
     a = await world.client("a", delegate=False)
     b = await world.client("b", delegate=False)
     inos = {}
@@ -81,7 +81,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_in_effect_is_seen_before_it_is_answered(change: str) -> None:
+def test_applied_mutation_is_visible_before_its_reply(change: str) -> None:
     async def scenario(world: World) -> None:
         a, b, inos = await prepared(world)
         await seen(a)
@@ -95,12 +95,12 @@ def test_a_change_in_effect_is_seen_before_it_is_answered(change: str) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(changed)
             await trio.sleep(SLOW_S / 2)
-            there = await seen(b)
-            assert await seen(a) == there
+            expected = await seen(b)
+            assert await seen(a) == expected
             assert not answered.is_set()
             await answered.wait()
             world.reply_delay = None
-            assert await seen(a) == there
+            assert await seen(a) == expected
         assert not any(inode.changing for inode in a.client.inodes.values())
         assert not a.client.queue.underway.names
 
@@ -108,42 +108,42 @@ def test_a_change_in_effect_is_seen_before_it_is_answered(change: str) -> None:
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_whose_caller_gave_up_is_seen_all_the_same(change: str) -> None:
+def test_cancelled_mutation_is_still_visible(change: str) -> None:
     async def scenario(world: World) -> None:
         a, b, inos = await prepared(world)
         await seen(a)
         world.reply_delay = lambda method, _: SLOW_S if method == "meta.mutate" else 0
         with trio.move_on_after(SLOW_S / 3):
             await CHANGES[change](a, inos)
-        there = await seen(b)
-        assert await seen(a) == there
+        expected = await seen(b)
+        assert await seen(a) == expected
         assert any(inode.changing for inode in a.client.inodes.values())
         world.reply_delay = None
         await trio.sleep(SLOW_S)
         assert not any(inode.changing for inode in a.client.inodes.values())
-        assert await seen(a) == there
+        assert await seen(a) == expected
 
     run(scenario, seeds=1)
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_an_answer_that_crossed_an_own_change_is_not_kept(change: str) -> None:
-    """What was looked up before a change, and is told after it, is of before it."""
+def test_reply_racing_with_own_mutation_is_not_cached(change: str) -> None:
+    """A lookup served before a mutation but delivered after it is stale."""
 
     async def scenario(world: World) -> None:
         _, b, inos = await prepared(world)
         c = await world.client("c", delegate=False)
-        await c.getattr(inos["e"])  # the session is open, the rest is not known
+        await c.getattr(inos["e"])  # opens the session; nothing else is cached
         world.reply_delay = lambda method, _: 0 if method == "meta.mutate" else SLOW_S
 
-        async def looks(parent: int, name: bytes) -> None:
+        async def look_up(parent: int, name: bytes) -> None:
             with contextlib.suppress(CfsError):
                 await c.lookup(parent, name)
 
         async with trio.open_nursery() as nursery:
             for parent in (ROOT, inos["d"]):
                 for name in (b"f", b"g", b"new"):
-                    nursery.start_soon(looks, parent, name)
+                    nursery.start_soon(look_up, parent, name)
             for ino in inos.values():
                 nursery.start_soon(c.getattr, ino)
             await trio.sleep(0.01)
@@ -154,10 +154,10 @@ def test_an_answer_that_crossed_an_own_change_is_not_kept(change: str) -> None:
     run(scenario, seeds=2)
 
 
-def test_a_kernel_loses_attributes_before_a_change_is_sent() -> None:
+def test_kernel_attributes_are_dropped_before_a_mutation_is_sent() -> None:
     async def scenario(world: World) -> None:
         a, _, inos = await prepared(world)
-        told: list[int] = []
+        dropped: list[int] = []
 
         class Kernel:
             async def invalidate(self, ino: int) -> None:
@@ -165,25 +165,25 @@ def test_a_kernel_loses_attributes_before_a_change_is_sent() -> None:
 
             async def drop_attributes(self, inos: Sequence[int]) -> None:
                 assert world.calls("meta.mutate", "a") == before
-                told.extend(inos)
+                dropped.extend(inos)
                 assert not any(a.trust_left_s(ino) for ino in inos)
 
         a.attach(Kernel())
         before = world.calls("meta.mutate", "a")
         await a.unlink(ROOT, b"f")
-        assert told == [ROOT, inos["f"]]
-        told.clear()
+        assert dropped == [ROOT, inos["f"]]
+        dropped.clear()
         before = world.calls("meta.mutate", "a")
         await a.mkdir(inos["d"], b"below", 0o755)
-        assert told == [inos["d"]]
+        assert dropped == [inos["d"]]
         await a.getattr(inos["d"])
         assert a.trust_left_s(inos["d"]) > 0
 
     run(scenario, seeds=1)
 
 
-async def refuse_making_while_removed(world: World, files: Any, ino: int, name: bytes) -> None:
-    """Remove a directory of the root; nothing is made in it while that is on its way."""
+async def assert_create_fails_during_rmdir(world: World, files: Any, ino: int, name: bytes) -> None:
+    """Assert that creating a file fails while its directory's rmdir is in flight."""
     world.reply_delay = lambda method, r: (
         SLOW_S if method == "meta.mutate" and type(r.ops[0]).__name__ == "Rmdir" else 0
     )
@@ -195,7 +195,7 @@ async def refuse_making_while_removed(world: World, files: Any, ino: int, name: 
         assert refused.value.errno == errno.ENOENT
 
 
-def test_nothing_is_made_ahead_in_a_directory_that_is_being_removed() -> None:
+def test_no_local_create_in_a_directory_that_is_being_removed() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(ROOT)
@@ -205,14 +205,14 @@ def test_nothing_is_made_ahead_in_a_directory_that_is_being_removed() -> None:
             await a.unlink(d, b"x")
         await a.sync()
         assert a.client.delegations.here(d) is not None
-        await b.mkdir(ROOT, b"other", 0o755)  # the root is nobody's own
-        await refuse_making_while_removed(world, a, d, b"d")
+        await b.mkdir(ROOT, b"other", 0o755)  # the root is no longer delegated
+        await assert_create_fails_during_rmdir(world, a, d, b"d")
         await a.sync()
 
     run(scenario, seeds=1)
 
 
-def test_a_size_is_not_shown_before_a_recall_can_no_longer_take_it_back() -> None:
+def test_new_size_is_hidden_while_a_recall_could_undo_it() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         fh, attr = await a.create_file(ROOT, b"f", 0o644, os.O_RDWR)
@@ -224,24 +224,24 @@ def test_a_size_is_not_shown_before_a_recall_can_no_longer_take_it_back() -> Non
         )
         sizes: list[tuple[str, int]] = []
 
-        async def look(files: Any, name: str) -> None:
+        async def record_size(files: Any, name: str) -> None:
             sizes.append((name, (await files.getattr(attr.ino)).size))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(a.setattr, attr.ino, size=50))
             await trio.sleep(SLOW_S / 4)
-            await look(a, "a")
-            nursery.start_soon(look, b, "b")
+            await record_size(a, "a")
+            nursery.start_soon(record_size, b, "b")
         assert sizes[0] == ("a", 100)
-        await look(a, "a")
-        await look(b, "b")
+        await record_size(a, "a")
+        await record_size(b, "b")
         assert sizes[-2:] == [("a", 50), ("b", 50)]
         await a.release(fh)
 
     run(scenario, seeds=1)
 
 
-def test_what_is_being_cut_does_not_show_again_below_what_is_written_beyond() -> None:
+def test_truncated_data_does_not_reappear_below_a_later_write() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a", delegate=False)
         fh, attr = await a.create_file(ROOT, b"f", 0o644, os.O_RDWR)
@@ -262,7 +262,7 @@ def test_what_is_being_cut_does_not_show_again_below_what_is_written_beyond() ->
     run(scenario, seeds=1)
 
 
-def test_nothing_is_made_ahead_while_a_name_that_others_changed_is_being_removed() -> None:
+def test_no_local_create_while_a_remotely_renamed_directory_is_removed() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a", delegate_pause_s=0), await world.client("b")
         d = (await a.mkdir(ROOT, b"d", 0o755)).ino
@@ -276,28 +276,28 @@ def test_nothing_is_made_ahead_while_a_name_that_others_changed_is_being_removed
             await a.unlink(d, b"x")
             await a.sync()
         assert a.client.delegations.here(d) is not None
-        await refuse_making_while_removed(world, a, d, b"moved")
+        await assert_create_fails_during_rmdir(world, a, d, b"moved")
         assert not a.client.queue.underway.ends
         await a.sync()
 
     run(scenario, seeds=1)
 
 
-def test_a_rename_to_a_name_that_the_file_got_meanwhile_changes_nothing() -> None:
-    """Both names stay, as rename(2) says, though the other one was absent when it began."""
+def test_rename_onto_a_concurrently_created_link_is_a_no_op() -> None:
+    """Per rename(2) both links remain, although the target did not exist at the start."""
 
     async def main(world: World) -> None:
         files = await world.client("a", delegate=False)
-        made = (await files.create(ROOT, b"f", REGULAR))[0]
+        attr = (await files.create(ROOT, b"f", REGULAR))[0]
         mutate = files.client.session.mutate
 
         async def after_a_link(shard: int, op: Any, **more: Any) -> Any:
             if isinstance(op, meta.Rename):
-                await files.link(made.ino, ROOT, b"g")
+                await files.link(attr.ino, ROOT, b"g")
             return await mutate(shard, op, **more)
 
         files.client.session.mutate = after_a_link
         await files.rename(ROOT, b"f", ROOT, b"g")
-        assert [(await files.lookup(ROOT, name)).ino for name in (b"f", b"g")] == [made.ino] * 2
+        assert [(await files.lookup(ROOT, name)).ino for name in (b"f", b"g")] == [attr.ino] * 2
 
     run(main)

@@ -1,4 +1,4 @@
-"""Names of extended attributes are asked for once for many files, and never outlive a change."""
+"""Tests that xattr names are fetched for many files at once and never go stale."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from tests.unit.fs.client.world import World, run
 FILES = 400
 
 
-def test_who_asks_file_by_file_waits_for_few() -> None:
+def test_listxattr_on_many_files_needs_few_requests() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         top = (await a.mkdir(ROOT_INO, b"top", 0o755)).ino
         inos = [(await a.mknod(top, b"n%03d" % n, 0o600)).ino for n in range(FILES)]
-        having = {inos[0], inos[57], inos[58], inos[-1]}
-        for ino in having:
+        expected = {inos[0], inos[57], inos[58], inos[-1]}
+        for ino in expected:
             await a.setxattr(ino, b"user.a", b"1")
         await a.sync()
         await b.list_directory("/top")
         for _ in range(2):
-            found = {ino for ino in inos if await b.listxattr(ino)}
-            assert found == having
+            actual = {ino for ino in inos if await b.listxattr(ino)}
+            assert actual == expected
         assert world.calls("meta.listxattr", "b") < 10
         for ino in inos[55:60]:
             await a.setxattr(ino, b"user.b", b"2")
@@ -33,8 +33,8 @@ def test_who_asks_file_by_file_waits_for_few() -> None:
     run(scenario, seeds=1)
 
 
-def test_what_changes_while_it_is_asked_is_asked_again() -> None:
-    """The answer is on its way when another client sets one on a file beside."""
+def test_xattr_set_during_a_request_is_not_missed() -> None:
+    """Another client sets an xattr on a nearby inode while the reply is in flight."""
 
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")

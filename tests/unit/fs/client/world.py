@@ -1,7 +1,8 @@
-"""A cluster of two metadata nodes in one task tree: the real service over a shared state.
+"""An in-process test cluster: two real metadata services over shared state.
 
-Two `MetaService`s take turns in leading; what Raft would do is one shared store. Messages pass the
-codec both ways. Faults are injected by `World`: replies lost, nodes silent, clients cut off.
+The two `MetaService`s alternate as leader, and one shared store replaces Raft. Messages are encoded
+and decoded in both directions. `World` injects faults: lost replies, unresponsive nodes and
+partitioned clients.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class State(MemoryStore):
 
 
 class SharedGroup:
-    """What Raft replicates of one shard."""
+    """The state of one shard that Raft would replicate."""
 
     def __init__(self, group: int) -> None:
         self.group = group
@@ -59,7 +60,7 @@ class SharedGroup:
 
 
 class Group:
-    """One node's replica."""
+    """One node's fake replica of the shard."""
 
     journals = SimpleNamespace(by_serial=dict)
 
@@ -142,7 +143,7 @@ class Peer:
 
 
 class Pool:
-    """A client's pool."""
+    """A fake connection pool that injects faults into a client's calls."""
 
     def __init__(self, world: World, peer: Peer) -> None:
         self.world = world
@@ -161,7 +162,7 @@ class Pool:
         with trio.move_on_after(timeout_s):
             try:
                 await trio.sleep(world.call_delay(method, request) if world.call_delay else 0)
-                answer = await world.serve(node, method, recode(row.request, request), self.peer)
+                reply = await world.serve(node, method, recode(row.request, request), self.peer)
             except CfsError as error:
                 raise from_wire(
                     msgspec.msgpack.decode(msgspec.msgpack.encode(error.to_wire()))
@@ -170,7 +171,7 @@ class Pool:
                 world.lose.pop(0)
                 raise Unavailable("the reply was lost")
             await trio.sleep(world.reply_delay(method, request) if world.reply_delay else 0)
-            return recode(row.reply, answer), b""
+            return recode(row.reply, reply), b""
         raise DeadlineExceeded(f"node {node}")
 
 
@@ -179,7 +180,7 @@ def recode(kind: Any, value: Any) -> Any:
 
 
 class Data:
-    """Uploader and fetcher over one dict."""
+    """A fake uploader and fetcher that store chunks in a dict."""
 
     def __init__(self) -> None:
         self.chunks: dict[bytes, bytes] = {}
@@ -268,7 +269,7 @@ class Data:
 
 
 class SlowKernel:
-    """Takes a while to drop its pages, as a kernel with locked ones does."""
+    """A fake kernel that is slow to invalidate, as with locked pages."""
 
     async def invalidate(self, ino: int) -> None:
         await trio.sleep(0.003 * (ino % 3))
@@ -341,8 +342,8 @@ class World:
             return GetSnapshotsReply(snapshots=self.snapshots)
         handler = self.services[node].handlers[method]
         context = Context(peer=peer, method=method, deadline=None, epoch=1)
-        answer = handler(context, request, b"")
-        return await answer if hasattr(answer, "__await__") else answer
+        reply = handler(context, request, b"")
+        return await reply if hasattr(reply, "__await__") else reply
 
     def _status(self) -> root.Status:
         beat = root.Heartbeat(
@@ -371,7 +372,7 @@ class World:
         )
 
     def lead(self, node: int | None) -> None:
-        """Move leadership."""
+        """Make `node` the shard leader; None leaves the shard without one."""
         self.shared.leader = node
         self.shared.term += 1
         for group in self.groups.values():
@@ -408,7 +409,7 @@ async def open_world() -> AsyncIterator[World]:
 
 
 def run(scenario: Callable[[World], Any], seeds: int = 3) -> None:
-    """Run on virtual time, once for each of some seeds of the scheduler."""
+    """Run a scenario on virtual time, once per scheduler seed."""
     before = trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
     try:

@@ -1,4 +1,4 @@
-"""Storage nodes in memory behind the pool's one call, with fault switches. Virtual time only."""
+"""In-memory storage nodes with fault injection, for tests on virtual time."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _T = TypeVar("_T")
 
 
 class Inline:
-    """Threads that are none: virtual time must not run while native code does."""
+    """A fake thread pool that runs inline, so virtual time stands still during the work."""
 
     def __init__(self) -> None:
         self.hops = 0
@@ -97,7 +97,7 @@ class StorageNode:
 
 
 class Cluster:
-    """`count` storage nodes, one failure domain each."""
+    """A fake cluster of `count` storage nodes, each in its own failure domain."""
 
     def __init__(self, count: int, profile: Profile, groups: int = 64) -> None:
         self.nodes = {n: StorageNode() for n in range(1, count + 1)}
@@ -177,7 +177,7 @@ class Cluster:
 
 
 def run(main: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
-    """Run under a virtual clock that jumps; bounded at an hour of virtual time."""
+    """Run `main` on an auto-advancing virtual clock, for at most one virtual hour."""
 
     async def bounded() -> _T:
         with trio.fail_after(3600):

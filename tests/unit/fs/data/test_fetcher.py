@@ -1,4 +1,4 @@
-"""Reads give the right bytes or an error, whatever m nodes do; and no more traffic than needed."""
+"""Tests that reads return correct data or an error under node faults, with minimal traffic."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def _flip(cluster: Cluster, node: int, *, seen_by_node: bool) -> None:
             at.fragments[name] = (header, bytes(b ^ 0x55 for b in data))
 
 
-def test_a_healthy_read_asks_one_fragment() -> None:
+def test_healthy_read_uses_one_fragment() -> None:
     cluster = Cluster(7, Profile(4, 2))
 
     async def main() -> None:
@@ -44,15 +44,15 @@ def test_a_healthy_read_asks_one_fragment() -> None:
         assert got == DATA[chunk.offset + 10 : chunk.offset + 110]
         assert cluster.calls["store.get"] <= 2
         assert fetcher.counters.degraded == 0
-        asked = cluster.calls["store.get"]
+        calls = cluster.calls["store.get"]
         assert await fetcher.read(extents, chunk.offset, 5) == DATA[chunk.offset :][:5]
-        assert cluster.calls["store.get"] == asked
+        assert cluster.calls["store.get"] == calls
         assert fetcher.cache_hits == 1
 
     run(main)
 
 
-def test_neighbours_are_read_as_one_range_per_fragment() -> None:
+def test_adjacent_chunks_are_read_as_one_range_per_fragment() -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -60,9 +60,9 @@ def test_neighbours_are_read_as_one_range_per_fragment() -> None:
         fetcher = cluster.fetcher()
         await fetcher.prefetch(extents)
         assert cluster.calls["store.get"] <= 4
-        asked = cluster.calls["store.get"]
+        calls = cluster.calls["store.get"]
         assert await fetcher.read(extents, 0, len(DATA)) == DATA
-        assert cluster.calls["store.get"] == asked
+        assert cluster.calls["store.get"] == calls
 
     run(main)
 
@@ -70,7 +70,7 @@ def test_neighbours_are_read_as_one_range_per_fragment() -> None:
 @pytest.mark.parametrize("fault", ["down", "hung", "seen", "unseen", "gone"])
 @pytest.mark.parametrize(("count", "profile"), [(3, Profile(2, 1)), (6, Profile(4, 2))])
 @pytest.mark.parametrize("size", [3000, 300_000])
-def test_any_parity_nodes_may_misbehave(
+def test_reads_tolerate_as_many_faulty_nodes_as_parity(
     fault: str, count: int, profile: Profile, size: int
 ) -> None:
     data = noise(size)
@@ -158,7 +158,7 @@ def test_fragments_on_other_members_are_found(size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [3000, 300_000])
-def test_a_newer_map_is_asked_for(size: int) -> None:
+def test_failed_read_refreshes_the_map(size: int) -> None:
     cluster = Cluster(6, Profile(2, 1))
     data = noise(size)
 
@@ -210,7 +210,7 @@ def test_holes_skips_and_edges() -> None:
     run(main)
 
 
-def test_one_fetch_serves_all_who_wait_and_survives_a_cancelled_one() -> None:
+def test_readers_share_one_fetch_and_survive_its_cancellation() -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -225,8 +225,8 @@ def test_one_fetch_serves_all_who_wait_and_survives_a_cancelled_one() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(read)
-        asked = cluster.calls["store.get"] - before
-        assert asked <= 2 * len(extents)
+        calls = cluster.calls["store.get"] - before
+        assert calls <= 2 * len(extents)
         assert got == [DATA[:60_000]] * 10
         for node in cluster.nodes.values():
             node.hung = True
@@ -250,7 +250,7 @@ def test_one_fetch_serves_all_who_wait_and_survives_a_cancelled_one() -> None:
     run(main)
 
 
-def test_the_cache_stays_within_its_bytes() -> None:
+def test_cache_stays_within_its_size_limit() -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Small writes travel together; whoever leaves takes nobody along and nothing reads his bytes."""
+"""Tests the batching of small writes, including cancellation and errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cfs.fs.data.source import Run
 
 
 class _Store:
-    """Takes rounds when told to, and remembers them."""
+    """A fake store that records write batches and blocks them until released."""
 
     def __init__(self) -> None:
         self.rounds: list[list[int]] = []
@@ -35,22 +35,22 @@ class _Store:
             self.reading.difference_update(names)
 
 
-async def _write(gathering: Gathering, name: int, got: dict[int, list[int]]) -> None:
-    lists = await gathering.write([Run(name, b"a"), Run(name + 1, b"b")], 2)
+async def _write(batcher: Gathering, name: int, got: dict[int, list[int]]) -> None:
+    lists = await batcher.write([Run(name, b"a"), Run(name + 1, b"b")], 2)
     got[name] = [extent.offset for extents in lists for extent in extents]
 
 
-def test_what_comes_meanwhile_travels_together_and_each_gets_its_own() -> None:
+def test_concurrent_writes_are_batched_and_get_their_own_extents() -> None:
     async def main() -> None:
         store = _Store()
-        gathering = Gathering(store.write)
+        batcher = Gathering(store.write)
         got: dict[int, list[int]] = {}
         async with trio.open_nursery() as nursery:
             for name in range(0, 2 * ROUNDS_MAX, 2):
-                nursery.start_soon(_write, gathering, name, got)
+                nursery.start_soon(_write, batcher, name, got)
                 await trio.testing.wait_all_tasks_blocked()
             for name in range(100, 140, 2):
-                nursery.start_soon(_write, gathering, name, got)
+                nursery.start_soon(_write, batcher, name, got)
             await trio.testing.wait_all_tasks_blocked()
             assert len(store.rounds) == ROUNDS_MAX
             store.go.set()
@@ -62,21 +62,21 @@ def test_what_comes_meanwhile_travels_together_and_each_gets_its_own() -> None:
 
 
 @pytest.mark.parametrize("leaving", [0, 2, 4])
-def test_who_is_cancelled_is_read_no_more_and_the_others_go_again(leaving: int) -> None:
+def test_cancelled_writer_is_no_longer_read_and_the_others_retry(leaving: int) -> None:
     async def main() -> None:
         store = _Store()
-        gathering = Gathering(store.write)
+        batcher = Gathering(store.write)
         got: dict[int, list[int]] = {}
         scopes = {name: trio.CancelScope() for name in (0, 2, 4)}
 
-        async def one(name: int) -> None:
+        async def write(name: int) -> None:
             with scopes[name]:
-                await _write(gathering, name, got)
+                await _write(batcher, name, got)
             assert name in got or not store.reading & {name, name + 1}
 
         async with trio.open_nursery() as nursery:
             for name in scopes:
-                nursery.start_soon(one, name)
+                nursery.start_soon(write, name)
             await trio.testing.wait_all_tasks_blocked()
             assert len(store.rounds) == 1
             scopes[leaving].cancel()
@@ -87,42 +87,42 @@ def test_who_is_cancelled_is_read_no_more_and_the_others_go_again(leaving: int) 
     run(main)
 
 
-def test_an_error_is_told_to_everybody_of_a_round() -> None:
+def test_error_reaches_every_writer_of_a_batch() -> None:
     async def main() -> None:
         store = _Store()
         store.error = NoSpace("full")
         store.go.set()
-        gathering = Gathering(store.write)
+        batcher = Gathering(store.write)
         failed = []
 
-        async def one(name: int) -> None:
+        async def write(name: int) -> None:
             try:
-                await _write(gathering, name, {})
+                await _write(batcher, name, {})
             except NoSpace:
                 failed.append(name)
 
         async with trio.open_nursery() as nursery:
             for name in range(0, 10, 2):
-                nursery.start_soon(one, name)
+                nursery.start_soon(write, name)
         assert len(failed) == 5
 
     run(main)
 
 
-def test_files_written_at_one_time_share_a_segment() -> None:
+def test_concurrently_written_files_share_a_segment() -> None:
     cluster = Cluster(3, Profile(2, 1))
     data = {i: noise(20_000 + i, i) for i in range(20)}
 
     async def main() -> None:
         uploader = cluster.uploader()
 
-        async def one(i: int) -> None:
+        async def write(i: int) -> None:
             [extents] = await uploader.write([Run(0, data[i])])
             assert await cluster.fetcher().read(extents, 0, len(data[i])) == data[i]
 
         async with trio.open_nursery() as nursery:
             for i in data:
-                nursery.start_soon(one, i)
+                nursery.start_soon(write, i)
         assert len(cluster.segments()) == 1
 
     run(main)

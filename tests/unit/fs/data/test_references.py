@@ -1,4 +1,4 @@
-"""A storage node has no say in what is stored: its index and its fragments may both lie."""
+"""Tests that a storage node's false index entries or fragments cannot corrupt new writes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEALER = Sealer({1: KEY}, 1)
 
 
 async def _stored(cluster: Cluster, session: int) -> tuple[list[Extent], int]:
-    """Write the data as another client; give its extents, and how many chunks it read for that."""
+    """Write the data as a new client; return its extents and the number of chunks it read."""
     uploader = cluster.uploader(session)
     [extents] = await uploader.write([Run(0, DATA)])
     assert await cluster.fetcher().read(extents, 0, len(DATA)) == DATA
@@ -32,7 +32,7 @@ def _entries(cluster: Cluster) -> dict[bytes, ChunkRef]:
     return {c: ref for node in cluster.nodes.values() for c, ref in node.index.items()}
 
 
-def test_what_is_published_with_a_proof_is_found_unread() -> None:
+def test_reference_with_a_proof_is_used_without_reading_the_chunk() -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -44,7 +44,7 @@ def test_what_is_published_with_a_proof_is_found_unread() -> None:
 
 
 @pytest.mark.parametrize("proof", [b"", bytes(16)])
-def test_what_has_no_proof_is_read_once_and_has_one_then(proof: bytes) -> None:
+def test_reference_without_a_proof_is_verified_once_and_republished(proof: bytes) -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -59,27 +59,27 @@ def test_what_has_no_proof_is_read_once_and_has_one_then(proof: bytes) -> None:
     run(main)
 
 
-def test_an_index_that_lies_about_other_places_is_not_believed() -> None:
-    """It gives each chunk the place, and the proof, of the next."""
+def test_index_entry_with_a_wrong_location_is_rejected() -> None:
+    """The index returns the next chunk's location and proof for each chunk."""
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
         first, _ = await _stored(cluster, 1)
-        known = list(_entries(cluster).values())
-        false = {
+        refs = list(_entries(cluster).values())
+        forged = {
             ref.chunk_id: msgspec.structs.replace(other, chunk_id=ref.chunk_id)
-            for ref, other in itertools.pairwise([*known, known[0]])
+            for ref, other in itertools.pairwise([*refs, refs[0]])
         }
         for node in cluster.nodes.values():
-            node.index = false
+            node.index = forged
         again, _ = await _stored(cluster, 2)
         assert {e.segment for e in again}.isdisjoint(e.segment for e in first)
 
     run(main)
 
 
-def test_a_made_up_segment_confirms_nothing() -> None:
-    """Its table names the chunks, and its bytes are noise: only the seal tells."""
+def test_forged_segment_is_rejected() -> None:
+    """The segment has a valid table but random data, which only decryption detects."""
     cluster = Cluster(3, Profile(2, 1))
     ends = itertools.accumulate(chunking.cut(DATA), initial=0)
     pieces = [DATA[a:b] for a, b in itertools.pairwise(ends)]
@@ -106,7 +106,7 @@ def test_a_made_up_segment_confirms_nothing() -> None:
     run(main)
 
 
-def test_numbers_that_no_reference_has_prove_nothing() -> None:
+def test_proof_is_invalid_if_any_field_changes() -> None:
     ref = ChunkRef(
         chunk_id=bytes(32), segment=bytes(16), data=2, parity=1, segment_length=100, at=20,
         stored=40, raw=10, key_version=1,

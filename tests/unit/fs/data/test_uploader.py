@@ -1,4 +1,4 @@
-"""What `write` gives is durable against any m losses, whatever fails on the way."""
+"""Tests that uploaded data survives the loss of any m nodes, despite faults during upload."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ async def _survives_any_losses(cluster: Cluster, extents: list[Extent], data: by
 
 @pytest.mark.parametrize(("count", "profile"), [(3, Profile(2, 1)), (7, Profile(4, 2))])
 @pytest.mark.parametrize("size", [1, 20_000, 100_000, 3_000_000])
-def test_any_parity_nodes_may_be_lost(count: int, profile: Profile, size: int) -> None:
+def test_data_survives_as_many_node_losses_as_parity(
+    count: int, profile: Profile, size: int
+) -> None:
     cluster = Cluster(count, profile)
     data = noise(size)
 
@@ -70,7 +72,7 @@ def test_runs_share_segments_and_keep_their_extents_apart() -> None:
     run(main)
 
 
-def test_cuts_do_not_depend_on_batches() -> None:
+def test_chunk_boundaries_do_not_depend_on_batches() -> None:
     data = noise(5_500_000)
     expected = list(chunking.cut(data))
 
@@ -88,8 +90,8 @@ def test_cuts_do_not_depend_on_batches() -> None:
     run(main)
 
 
-class Given:
-    """A feed of parts that are there."""
+class ListFeed:
+    """A `Feed` over a fixed list of parts."""
 
     def __init__(self, parts: list[Part], *, whole: bool, offset: int = 5) -> None:
         self.offset = offset
@@ -106,15 +108,15 @@ class Given:
 
 
 def parts_of(data: bytes, seed: int) -> list[Part]:
-    """Lay data into slabs in parts of all sizes, some side by side."""
-    chance = random.Random(seed)
+    """Split data into slab parts of varied sizes, some contiguous in memory."""
+    rng = random.Random(seed)
     parts = []
     at = 0
     while at < len(data):
-        slab = memoryview(data[at : at + chance.choice((900, 70_000, 1_500_000, 9_000_000))])
+        slab = memoryview(data[at : at + rng.choice((900, 70_000, 1_500_000, 9_000_000))])
         low = 0
         while low < len(slab):
-            high = min(len(slab), low + chance.choice((1000, 4096, 300_000, 1 << 20, 5 << 20)))
+            high = min(len(slab), low + rng.choice((1000, 4096, 300_000, 1 << 20, 5 << 20)))
             parts.append(Part(slab, low, high))
             low = high
         at += len(slab)
@@ -123,13 +125,13 @@ def parts_of(data: bytes, seed: int) -> list[Part]:
 
 @pytest.mark.parametrize("seed", seeds(6))
 @pytest.mark.parametrize("whole", [True, False])
-def test_a_stream_is_cut_as_a_run_is(seed: int, *, whole: bool) -> None:
+def test_stream_is_chunked_like_a_single_run(seed: int, *, whole: bool) -> None:
     data = noise(13_000_000, seed)
 
     async def main() -> None:
         cluster = Cluster(3, Profile(2, 1))
         [expected] = await cluster.uploader().write([Run(5, data)])
-        feed = Given(parts_of(data, seed), whole=whole)
+        feed = ListFeed(parts_of(data, seed), whole=whole)
         await cluster.uploader().stream(feed)
         cuts = [(e.offset, e.length, e.chunk_id) for e in expected]
         if not whole:
@@ -140,24 +142,27 @@ def test_a_stream_is_cut_as_a_run_is(seed: int, *, whole: bool) -> None:
     run(main)
 
 
-def test_a_stream_that_ends_in_repeats_of_what_has_landed() -> None:
+def test_stream_may_end_in_duplicate_chunks() -> None:
     async def main() -> None:
         uploader = Cluster(3, Profile(2, 1)).uploader()
         for megabytes in (5, 9, 16, 23):
             data = bytes(megabytes << 20)
-            feed = Given(parts_of(data, megabytes), whole=True)
+            feed = ListFeed(parts_of(data, megabytes), whole=True)
             await uploader.stream(feed)
             assert sum(e.length for e in feed.extents) == len(data)
 
     run(main)
 
 
-def test_streams_of_little() -> None:
+def test_empty_and_short_streams() -> None:
     async def main() -> None:
         uploader = Cluster(3, Profile(2, 1)).uploader()
         for data in (b"", b"few", noise(100_000)):
             parts = [Part(memoryview(data), 0, len(data))] if data else []
-            whole, open_ended = Given(list(parts), whole=True), Given(list(parts), whole=False)
+            whole, open_ended = (
+                ListFeed(list(parts), whole=True),
+                ListFeed(list(parts), whole=False),
+            )
             await uploader.stream(whole)
             await uploader.stream(open_ended)
             assert sum(e.length for e in whole.extents) == len(data)
@@ -221,7 +226,7 @@ def test_a_spare_node_keeps_segments_coded_while_one_is_down() -> None:
     run(main)
 
 
-def test_the_map_says_down() -> None:
+def test_node_marked_down_in_the_map_is_skipped() -> None:
     cluster = Cluster(3, Profile(2, 1))
     nodes = list(cluster.map.nodes)
     nodes[0] = msgspec.structs.replace(nodes[0], state=NodeState.DOWN)
@@ -301,7 +306,7 @@ def test_waits_while_too_few_domains_live_and_then_completes() -> None:
     run(timed)
 
 
-def test_cancelled_while_waiting_gives_everything_back() -> None:
+def test_cancelled_write_releases_its_budget() -> None:
     cluster = Cluster(3, Profile(2, 1))
     cluster.nodes[1].down = cluster.nodes[2].down = True
 
@@ -316,7 +321,7 @@ def test_cancelled_while_waiting_gives_everything_back() -> None:
     run(main)
 
 
-def test_full_nodes_are_avoided_until_too_few_have_room() -> None:
+def test_full_nodes_are_avoided_until_too_few_have_space() -> None:
     cluster = Cluster(4, Profile(2, 1))
     cluster.nodes[3].full = True
     data = noise(400_000)
@@ -347,7 +352,7 @@ def test_full_nodes_are_avoided_until_too_few_have_room() -> None:
     run(main)
 
 
-def test_nodes_that_fill_up_are_asked_only_when_others_do_not_suffice() -> None:
+def test_nearly_full_nodes_are_a_last_resort() -> None:
     cluster = Cluster(3, Profile(2, 1))
 
     async def main() -> None:
@@ -358,13 +363,13 @@ def test_nodes_that_fill_up_are_asked_only_when_others_do_not_suffice() -> None:
         assert not cluster.nodes[2].fragments
         uploader.spare([1, 2])
         [extents] = await uploader.write([Run(0, noise(400_000, 2))])
-        assert {e.data for e in extents} == {2}, "what was accepted has its room there"
+        assert {e.data for e in extents} == {2}, "accepted data may use nearly full nodes"
 
     run(main)
 
 
-def test_a_moment_of_silence_is_no_full_cluster() -> None:
-    """One of three nodes is full; another does not answer for a while, and then does."""
+def test_brief_outage_is_not_reported_as_no_space() -> None:
+    """One of three storage nodes is full, and another is down for five seconds."""
     cluster = Cluster(3, Profile(2, 1))
     cluster.nodes[1].full = cluster.nodes[2].down = True
 
@@ -382,7 +387,7 @@ def test_a_moment_of_silence_is_no_full_cluster() -> None:
     run(main)
 
 
-def test_a_moment_of_refusal_is_sat_out() -> None:
+def test_briefly_unavailable_node_is_retried() -> None:
     cluster = Cluster(3, Profile(2, 1))
     cluster.nodes[2].down = True
 
@@ -424,15 +429,15 @@ def test_duplicates_are_found_within_a_write_and_across_clients() -> None:
 
     async def main() -> None:
         first = cluster.uploader(session=1)
-        one, two = await first.write([Run(0, data), Run(10**6, data)])
-        assert [e.segment for e in one] == [e.segment for e in two]
+        original, duplicate = await first.write([Run(0, data), Run(10**6, data)])
+        assert [e.segment for e in original] == [e.segment for e in duplicate]
         assert {
             header.raw_bytes for at in cluster.nodes.values() for header, _ in at.fragments.values()
         } == {len(data)}
         before = cluster.segments()
         puts = cluster.calls["store.put"]
         [again] = await cluster.uploader(session=2).write([Run(0, data)])
-        assert again == one
+        assert again == original
         assert cluster.segments() == before
         assert cluster.calls["store.put"] == puts
         assert first.dedupe.hits == 0
@@ -446,40 +451,40 @@ def test_forgotten_and_avoided_segments_are_not_offered() -> None:
 
     async def main() -> None:
         uploader = cluster.uploader()
-        [one] = await uploader.write([Run(0, data)])
-        old = {e.segment for e in one}
-        [two] = await uploader.write([Run(0, data)], avoid=old)
-        assert not old & {e.segment for e in two}
+        [first] = await uploader.write([Run(0, data)])
+        old = {e.segment for e in first}
+        [second] = await uploader.write([Run(0, data)], avoid=old)
+        assert not old & {e.segment for e in second}
         other = cluster.uploader(session=2)
-        other.forget(old | {e.segment for e in two})
-        [three] = await other.write([Run(0, data)])
-        assert {e.segment for e in three}.isdisjoint(old | {e.segment for e in two})
-        [four] = await other.write([Run(0, data)])
-        assert four == three
-        await _read_back(cluster, three, 0, data)
+        other.forget(old | {e.segment for e in second})
+        [third] = await other.write([Run(0, data)])
+        assert {e.segment for e in third}.isdisjoint(old | {e.segment for e in second})
+        [fourth] = await other.write([Run(0, data)])
+        assert fourth == third
+        await _read_back(cluster, third, 0, data)
 
     run(main)
 
 
-def test_own_chunks_are_used_unasked_for_a_moment_only() -> None:
+def test_own_chunks_bypass_the_index_only_briefly() -> None:
     cluster = Cluster(3, Profile(2, 1))
     data = noise(100_000)
 
     async def main() -> None:
         uploader = cluster.uploader()
-        [one] = await uploader.write([Run(0, data)])
+        [first] = await uploader.write([Run(0, data)])
         for node in cluster.nodes.values():
-            node.index.clear()  # the collector has them withheld
-        [two] = await uploader.write([Run(0, data)])
-        assert {e.segment for e in two} == {e.segment for e in one}
+            node.index.clear()  # as when the garbage collector withholds them
+        [second] = await uploader.write([Run(0, data)])
+        assert {e.segment for e in second} == {e.segment for e in first}
         await trio.sleep(RECENT_S + 0.1)
-        [three] = await uploader.write([Run(0, data)])
-        assert not {e.segment for e in three} & {e.segment for e in one}
+        [third] = await uploader.write([Run(0, data)])
+        assert not {e.segment for e in third} & {e.segment for e in first}
 
     run(main)
 
 
-def test_a_dead_dedupe_owner_is_a_miss_and_not_asked_again() -> None:
+def test_dead_dedupe_node_is_a_miss_and_is_not_queried_again() -> None:
     cluster = Cluster(3, Profile(2, 1), groups=1)
     cluster.nodes[cluster.map.placement[0][0]].hung = True
 
@@ -516,8 +521,8 @@ def test_pack_needs_no_key_and_dedupes() -> None:
         assert await cluster.uploader(session=8, sealer=None).pack(sealed) == refs
         moved = await packer.pack(sealed, avoid={segment})
         assert segment not in {r.segment for r in moved}
-        anew = await packer.pack(sealed, accept=lambda _ref: False)
-        assert {r.segment for r in anew}.isdisjoint({segment, *(r.segment for r in moved)})
+        rewritten = await packer.pack(sealed, accept=lambda _ref: False)
+        assert {r.segment for r in rewritten}.isdisjoint({segment, *(r.segment for r in moved)})
         assert await packer.pack([]) == []
 
     run(main)
@@ -536,7 +541,7 @@ def test_inline_extents_read_back() -> None:
     run(main)
 
 
-def test_small_writes_are_read_from_here() -> None:
+def test_small_writes_populate_the_read_cache() -> None:
     cluster = Cluster(3, Profile(2, 1))
     runs = [Run(i * 10**6, noise(20_000 * (i + 1), i)) for i in range(8)]
 
@@ -552,6 +557,6 @@ def test_small_writes_are_read_from_here() -> None:
         assert fetcher.cached([bare], 7, 5000) == runs[0].data[:5000]
         assert cluster.calls.total() == before
         [long] = await uploader.write([Run(0, noise(3_000_000, 9))])
-        assert fetcher.cached(long, 0, 3_000_000) is None, "nobody keeps what streams by"
+        assert fetcher.cached(long, 0, 3_000_000) is None, "large writes are not cached"
 
     run(main)

@@ -1,4 +1,4 @@
-"""A client whose reads or writes wait for storage nodes says so in `/health`."""
+"""Tests that `/health` reports reads and writes that are stuck waiting for storage nodes."""
 
 from __future__ import annotations
 
