@@ -55,10 +55,7 @@ class Attributes:
         mtime_ns: int | None = None, now: bool = False, drop_ids: bool = False,
         caller: Caller | None = None,
     ) -> Attr:  # fmt: skip
-        """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`.
-
-        Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES, EPERM.
-        """
+        """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`."""
         op = meta.SetAttr(
             ino=ino, mode=mode, uid=uid, gid=gid, size=size, atime_ns=atime_ns, mtime_ns=mtime_ns,
             now=now, drop_ids=drop_ids, caller=caller,
@@ -225,10 +222,7 @@ class Attributes:
         return True
 
     async def statfs(self, ino: int = 0) -> Totals:
-        """Return the cluster's capacity and free space in bytes, and its inode counts.
-
-        For an inode inside a directory quota, the values reflect that quota.
-        """
+        """Return the cluster's capacity and free space in bytes, and its inode counts."""
         client = self.client
         totals = await client.space.totals()
         free = max(0, totals.free - client.buffer.used)

@@ -61,11 +61,7 @@ class Contents:
     async def open(
         self, ino: int, flags: int, *, caller: Caller | None = None, drop_ids: bool = False
     ) -> int:
-        """Open a file and return a handle. Honours O_TRUNC, O_APPEND and O_SYNC.
-
-        With `drop_ids`, O_TRUNC clears the set-id bits. Raises ENOENT, EISDIR, EACCES, EPERM,
-        EROFS.
-        """
+        """Open a file and return a handle. Honours O_TRUNC, O_APPEND and O_SYNC."""
         if ino >= PAST:
             return await self._open_in_snapshot(ino, flags, caller)
         fh = self.try_open(ino, flags, caller=caller)
@@ -198,11 +194,7 @@ class Contents:
         self, parent: int, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
         umask: int = 0, caller: Caller | None = None,
     ) -> tuple[int, Attr]:  # fmt: skip
-        """Create and open an unnamed file, like O_TMPFILE; `link` can name it later.
-
-        With O_EXCL it cannot be linked. An unnamed file is deleted when its last handle is closed.
-        Raises ENOENT, ENOTDIR.
-        """
+        """Create and open an unnamed file, like O_TMPFILE; `link` can name it later."""
         refuse(parent)
         client = self.client
         shard = shard_of(Ino(parent))
@@ -233,10 +225,7 @@ class Contents:
         return self.handles.open(file, flags & ~os.O_TRUNC), attr
 
     async def release(self, fh: int) -> None:
-        """Close a handle and release its flocks and OFD locks.
-
-        Dirty data is left to the flush timer; call `fsync` first for durability.
-        """
+        """Close a handle and release its flocks and OFD locks."""
         if self.try_release(fh):
             return
         file = self.handles.files.pop(fh).file
@@ -258,10 +247,7 @@ class Contents:
     # --- flushing and syncing
 
     async def flush(self, fh: int, owner: int | None = None) -> None:
-        """Handle close(2): release the POSIX locks of `owner` and report lost data.
-
-        Does not wait for dirty data to be committed.
-        """
+        """Handle close(2): release the POSIX locks of `owner` and report lost data."""
         handle = self.handles.handle(fh)
         if owner is not None:
             await self._locks.drop(handle.file.ino, owner)
@@ -309,12 +295,7 @@ class Contents:
     # --- writing
 
     async def write(self, fh: int, offset: int, data: bytes | Kept, *, placed: bool = False) -> int:
-        """Buffer a write and return the number of bytes accepted.
-
-        O_APPEND ignores `offset` unless `placed` is set. `placed` marks pages modified through
-        mmap, which the kernel may write back through any open handle. Raises ENOSPC, EDQUOT, EFBIG,
-        EPERM, EIO.
-        """
+        """Buffer a write and return the number of bytes accepted."""
         handle = self.handles.handle(fh)
         at = None if handle.flags & _APPEND and not placed else offset
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
@@ -350,10 +331,7 @@ class Contents:
         self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
         placed: bool = False,
     ) -> int | None:  # fmt: skip
-        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO.
-
-        The data is copied, unless it was received into `landing` and can stay there.
-        """
+        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO."""
         handle = self.handles.handle(fh)
         if handle.flags & SYNCED:
             return None

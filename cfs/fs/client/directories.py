@@ -84,10 +84,7 @@ class Directories:
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
     ) -> list[Listed]:
-        """List up to `limit` entries after `cookie` (0 for the start); empty at the end.
-
-        With `plain`, attributes may be omitted, which cuts the cost to a quarter.
-        """
+        """List up to `limit` entries after `cookie` (0 for the start); empty at the end."""
         listed = await self._read(handle, cookie, limit, plain=plain)
         visible = self._visible(listed)
         if listed and not visible:  # an empty page would end the listing
@@ -145,10 +142,7 @@ class Directories:
     async def pages(
         self, ino: int, *, plain: bool = False, caller: Caller | None = None
     ) -> AsyncGenerator[list[Listed], None]:
-        """Yield a directory's entries in pages; exhaust or close the generator.
-
-        `plain`: see `readdir`. Raises ENOTDIR, EACCES.
-        """
+        """Yield a directory's entries in pages; exhaust or close the generator."""
         handle = await self.opendir(ino, caller=caller)
         try:
             cookie = 0

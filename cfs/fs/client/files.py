@@ -1,27 +1,32 @@
-"""`Files`: the one VFS of CFS, for every gateway, for Python, for the tests.
+"""`Files`: the file system interface for all gateways and for Python programs.
 
-Its parts do the work, each in the module of its name: names, directories, attributes, contents, a
-reader, locks, ranges, snapshots, trees, paths, the handover to another process. Inode numbers,
-handles and cookies are plain integers; names and targets are bytes. Every operation raises the
-error tree: `errno` of the error is what a POSIX caller sees. `try_` ones are explained in `names`.
+Each operation is declared and documented here, and forwards to the component that implements it.
 """
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from typing import Any
 
 import trio
 
 from cfs.core.api import meta
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.trees import ControlJob, TakeTree
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
+from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.space import Totals
 from cfs.fs.client.client import Client
 from cfs.fs.client.contents import Contents
-from cfs.fs.client.directories import Directories
-from cfs.fs.client.handles import Handles
-from cfs.fs.client.handover import Handover
+from cfs.fs.client.directories import READDIR_ENTRIES, Directories
+from cfs.fs.client.handles import Handle, Handles
+from cfs.fs.client.handover import Handed, Handover
+from cfs.fs.client.inodes.name import Name
+from cfs.fs.client.landing import Kept, Landing
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.listing import Listed
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import PAST
@@ -36,7 +41,17 @@ from cfs.net.ports import EagerCalls, WallClock
 
 
 class Files:
-    """A client of the file system."""
+    """A file system client with inode-level and path-level operations, for use with trio.
+
+    Inode numbers, handles and readdir cookies are integers; names and symlink targets are bytes.
+    Operations raise the exceptions of `cfs.core.errors`, whose `errno` is the POSIX error.
+
+    `caller` gives the credentials to check permissions against; None skips all checks.
+
+    A `try_` method is the non-blocking form of the async method with the same name. If it would
+    have to wait, it returns None (`try_setlk`: False) and the caller falls back to the async
+    method. Gateways call it first, so most requests need no task.
+    """
 
     def __init__(
         self,
@@ -60,113 +75,56 @@ class Files:
         )
         self._recalls = Recalls(client)
         self.beside_exclusive = False
-        """Another client's kernel keeps sizes and times of every file it has seen: whoever sets
-        this changes no file in place, and names new ones when they are whole."""
-        self._handles = Handles()
-        self._snapshots = Snapshots(client)
+        """Whether another client has an exclusive mount, which caches sizes and times.
+
+        Callers must then not change files in place, and must link new files only when complete.
+        """
+        handles = self._handles = Handles()
+        snapshots = self._snapshots = Snapshots(client)
         self.annexes = Annexes(client)
-        self._offer_names()
-        self._offer_contents()
-        self._offer_more()
-
-    # Every operation has one name here, and is a method of one part: nothing is called in between.
-
-    def _offer_names(self) -> None:
-        names = self._names = Names(self.client, self._snapshots, self.annexes)
-        self.lookup, self.try_lookup = names.lookup, names.try_lookup
-        self.is_absent, self.said = names.is_absent, names.said
-        self.getattr, self.try_getattr = names.getattr, names.try_getattr
-        self.create, self.try_create = names.create, names.try_create
-        self.mkdir, self.mknod, self.symlink = names.mkdir, names.mknod, names.symlink
-        self.readlink, self.try_readlink = names.readlink, names.try_readlink
-        self.link, self.try_link = names.link, names.try_link
-        self.unlink, self.try_unlink = names.unlink, names.try_unlink
-        self.rmdir, self.try_rmdir = names.rmdir, names.try_rmdir
-        self.rename, self.try_rename = names.rename, names.try_rename
-        self.view, self.outdated = names.view, names.outdated
-
-        directories = Directories(self.client, names, self._handles, self._snapshots)
-        self._directories = directories
-        self._snapshots.names, self._snapshots.directories = names, directories
+        names = self._names = Names(client, snapshots, self.annexes)
+        directories = self._directories = Directories(client, names, handles, snapshots)
+        snapshots.names, snapshots.directories = names, directories
         self.annexes.names, self.annexes.directories = names, directories
-        self.opendir, self.try_opendir = directories.opendir, directories.try_opendir
-        self.releasedir, self.try_releasedir = directories.releasedir, directories.try_releasedir
-        self.readdir, self.try_readdir = directories.readdir, directories.try_readdir
-        self.try_names, self.pages = directories.try_names, directories.pages
-        self.fsyncdir, self.fresh = directories.fsyncdir, directories.fresh
-
-    def _offer_contents(self) -> None:
-        client, names, handles = self.client, self._names, self._handles
         locks = self._locks = Locking(client, handles)
-        self.setlk, self.try_setlk, self.getlk = locks.setlk, locks.try_setlk, locks.getlk
-        self.holds_locks = locks.holds_locks
-
         retention = self.retention = Protections(client, names)
-
-        attributes = self.attributes = Attributes(client, names, locks, self._snapshots, retention)
-        self.setattr, self.try_setattr = attributes.setattr, attributes.try_setattr
-        self.statfs = attributes.statfs
-        self.getxattr, self.try_getxattr = attributes.getxattr, attributes.try_getxattr
-        self.listxattr, self.try_listxattr = attributes.listxattr, attributes.try_listxattr
-        self.setxattr, self.removexattr = attributes.setxattr, attributes.removexattr
-        self.find_xattr = attributes.find_xattr
-
-        reader = self._reader = Reader(client, names, handles, self._snapshots)
-        self.read, self.try_read = reader.read, reader.try_read
-        self.read_to_end = reader.read_to_end
-
+        attributes = self.attributes = Attributes(client, names, locks, snapshots, retention)
+        reader = self._reader = Reader(client, names, handles, snapshots)
         contents = Contents(client, names, attributes, handles, locks, reader, retention)
         self._contents = contents
-        self.open, self.try_open = contents.open, contents.try_open
-        self.create_file, self.try_create_file = contents.create_file, contents.try_create_file
-        self.create_unnamed, self.keep = contents.create_unnamed, contents.keep
-        self.release, self.try_release = contents.release, contents.try_release
-        self.flush, self.try_flush = contents.flush, contents.try_flush
-        self.fsync, self.try_fsync = contents.fsync, contents.try_fsync
-        self.write, self.try_write, self.sync = contents.write, contents.try_write, contents.sync
-        self.sync_names = contents.sync_names
-        self.handle, self.is_written = handles.handle, handles.is_written
+        self._ranges = Ranges(client, names, contents, reader, snapshots)
+        self._handover = Handover(client, handles, locks)
+        self._trees = Trees(client, contents)
+        self._paths = Paths(names, directories, contents, reader)
 
-    def _offer_more(self) -> None:
-        client, contents = self.client, self._contents
-        ranges = Ranges(client, self._names, contents, self._reader, self._snapshots)
-        self.fallocate, self.lseek = ranges.fallocate, ranges.lseek
-        self.copy_file_range = ranges.copy_file_range
-
-        handover = Handover(client, self._handles, self._locks)
-        self.hand_over, self.keep_on = handover.hand_over, handover.keep_on
-        self.take_over = handover.take_over
-
-        trees = Trees(client, contents)
-        self.take_tree, self.job, self.control_job = trees.take_tree, trees.job, trees.control_job
-
-        paths = Paths(self._names, self._directories, contents, self._reader)
-        self.walk, self.list_directory = paths.walk, paths.list_directory
-        self.read_file, self.write_file = paths.read_file, paths.write_file
-        self.make_directories, self.path_of = paths.make_directories, paths.path_of
+    # --- session and leases
 
     async def start(self, nursery: trio.Nursery, *, session: int | None = None) -> None:
-        """Open a session with the cluster and begin the background work in `nursery`.
+        """Open a session with the cluster and start the background tasks in `nursery`.
 
-        `session`: an id from `root.session` that this process took and uses nowhere else.
+        `session` is an id from `root.session` that this process obtained and uses nowhere else.
         """
         await self.client.start(nursery, session)
 
     async def close(self, *, patience_s: float | None = None) -> None:
-        """Commit everything written; see `Client.close`."""
+        """Commit all changes and end the session. Raises if any change was lost.
+
+        `patience_s` is how long to retry while the cluster does not respond; the default is the
+        operation timeout.
+        """
         await self.client.close(patience_s=patience_s)
 
     def attach(self, kernel: Kernel) -> None:
-        """Name the gateway below which a kernel caches: told before a lease is given back."""
+        """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
 
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
-        """Answer `client.recall`: register this with the connection pool."""
+        """Handle a lease recall; register this for `client.recall` with the connection pool."""
         del context, payload
         return await self._recalls.answer(request)
 
     def trust_left_s(self, ino: int) -> float:
-        """Give the seconds for which attributes of `ino` may be cached below; 0: not at all."""
+        """Return how many seconds the kernel may cache the attributes of `ino`."""
         if ino >= PAST:
             return self._snapshots.trust_s(ino)
         client = self.client
@@ -180,8 +138,534 @@ class Files:
         return client.session.trust_left_s(inode.shard)
 
     def lease_epoch(self, ino: int) -> int | None:
-        """Name the continuous lease held on an inode; None: no lease now."""
+        """Return an id of the continuous lease held on an inode, or None without a lease."""
         if ino >= PAST:
             return self._snapshots.lease(ino)
         inode = self.client.inodes.get(ino)
         return inode.epoch if inode is not None and self.client.cache.leased(inode) else None
+
+    # --- namespace
+
+    async def lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr:
+        """Look up a name in a directory. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
+        return await self._names.lookup(parent, name, caller=caller)
+
+    def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
+        """Non-blocking form of `lookup`. Raises ENOENT, ENAMETOOLONG, EACCES."""
+        return self._names.try_lookup(parent, name, caller=caller)
+
+    def is_absent(self, parent: int, name: bytes) -> bool:
+        """Return whether a name is cached as nonexistent; does not check permissions."""
+        return self._names.is_absent(parent, name)
+
+    def said(self, parent: int, name: bytes) -> int | None:
+        """Return a cached entry's inode number, 0 if negative, or None on a cache miss."""
+        return self._names.said(parent, name)
+
+    async def getattr(self, ino: int) -> Attr:
+        """Return an inode's attributes, including uncommitted local changes. Raises ENOENT."""
+        return await self._names.getattr(ino)
+
+    def try_getattr(self, ino: int) -> Attr | None:
+        """Non-blocking form of `getattr`."""
+        return self._names.try_getattr(ino)
+
+    def view(self, attr: Attr) -> Attr:
+        """Return `attr` updated with uncommitted local changes."""
+        return self._names.view(attr)
+
+    def outdated(self, attr: Attr) -> bool:
+        """Return whether attributes predate a completed or queued change by this client."""
+        return self._names.outdated(attr)
+
+    async def create(
+        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
+        target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
+    ) -> tuple[Attr, File | None]:  # fmt: skip
+        """Create an inode of the type in `mode`; return its attributes and any `File`.
+
+        The umask applies unless the directory has a default ACL. With `opened`, a regular file's
+        open count is incremented. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK and others.
+        """
+        return await self._names.create(
+            parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, opened=opened,
+            umask=umask, caller=caller,
+        )  # fmt: skip
+
+    def try_create(
+        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
+        target: bytes = b"", umask: int = 0, caller: Caller | None = None,
+    ) -> Attr | None:  # fmt: skip
+        """Non-blocking form of `create`; does not open the file."""
+        return self._names.try_create(
+            parent, name, mode, uid=uid, gid=gid, rdev=rdev, target=target, umask=umask,
+            caller=caller,
+        )  # fmt: skip
+
+    async def mkdir(
+        self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0,
+        umask: int = 0, caller: Caller | None = None,
+    ) -> Attr:  # fmt: skip
+        """Create a directory; a privileged client can also create an annex by its name."""
+        return await self._names.mkdir(
+            parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller
+        )
+
+    async def mknod(
+        self, parent: int, name: bytes, mode: int, rdev: int = 0, *, uid: int = 0, gid: int = 0,
+        umask: int = 0, caller: Caller | None = None,
+    ) -> Attr:  # fmt: skip
+        """Create a regular or special file; a mode without a type means a regular file."""
+        return await self._names.mknod(
+            parent, name, mode, rdev, uid=uid, gid=gid, umask=umask, caller=caller
+        )
+
+    async def symlink(
+        self, parent: int, name: bytes, target: bytes, *, uid: int = 0, gid: int = 0,
+        caller: Caller | None = None,
+    ) -> Attr:  # fmt: skip
+        """Create a symbolic link."""
+        return await self._names.symlink(parent, name, target, uid=uid, gid=gid, caller=caller)
+
+    async def readlink(self, ino: int) -> bytes:
+        """Return the target of a symbolic link. Raises EINVAL."""
+        return await self._names.readlink(ino)
+
+    def try_readlink(self, ino: int) -> bytes | None:
+        """Non-blocking form of `readlink`. Raises EINVAL."""
+        return self._names.try_readlink(ino)
+
+    async def link(
+        self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
+    ) -> Attr:
+        """Create a hard link to a non-directory."""
+        return await self._names.link(ino, parent, name, caller=caller)
+
+    def try_link(
+        self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
+    ) -> Attr | None:
+        """Non-blocking form of `link`."""
+        return self._names.try_link(ino, parent, name, caller=caller)
+
+    async def unlink(
+        self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
+    ) -> None:
+        """Unlink a non-directory; an open file survives until its last close.
+
+        If `ino` is not 0, the entry must refer to that inode, or ESTALE is raised.
+        """
+        await self._names.unlink(parent, name, ino=ino, caller=caller)
+
+    def try_unlink(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
+        """Non-blocking form of `unlink`; returns True on success."""
+        return self._names.try_unlink(parent, name, caller=caller)
+
+    async def rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> None:
+        """Remove an empty directory; see `annexes` for one that has only an annex."""
+        await self._names.rmdir(parent, name, caller=caller)
+
+    def try_rmdir(self, parent: int, name: bytes, *, caller: Caller | None = None) -> bool | None:
+        """Non-blocking form of `rmdir`; returns True on success."""
+        return self._names.try_rmdir(parent, name, caller=caller)
+
+    async def rename(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
+        replaces: int = -1, caller: Caller | None = None,
+    ) -> None:  # fmt: skip
+        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
+
+        `replaces` is the inode that must have the new name, 0 for none or -1 for any. A mismatch
+        raises ESTALE.
+        """
+        await self._names.rename(
+            parent, name, new_parent, new_name, flags, replaces=replaces, caller=caller
+        )
+
+    def try_rename(
+        self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
+        caller: Caller | None = None,
+    ) -> bool | None:  # fmt: skip
+        """Non-blocking form of `rename`; returns True on success."""
+        return self._names.try_rename(parent, name, new_parent, new_name, flags, caller=caller)
+
+    # --- directories
+
+    async def opendir(self, ino: int, *, caller: Caller | None = None) -> int:
+        """Open a directory and return a handle. Raises ENOTDIR, EACCES."""
+        return await self._directories.opendir(ino, caller=caller)
+
+    def try_opendir(self, ino: int, *, caller: Caller | None = None) -> int | None:
+        """Non-blocking form of `opendir`. Raises ENOTDIR, EACCES."""
+        return self._directories.try_opendir(ino, caller=caller)
+
+    async def readdir(
+        self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
+    ) -> list[Listed]:
+        """List up to `limit` entries after `cookie` (0 for the start); empty at the end.
+
+        With `plain`, attributes may be omitted, which cuts the cost to a quarter.
+        """
+        return await self._directories.readdir(handle, cookie, limit, plain=plain)
+
+    def try_readdir(
+        self, handle: int, cookie: int, limit: int = READDIR_ENTRIES
+    ) -> list[Listed] | None:
+        """Non-blocking form of `readdir`."""
+        return self._directories.try_readdir(handle, cookie, limit)
+
+    def pages(
+        self, ino: int, *, plain: bool = False, caller: Caller | None = None
+    ) -> AsyncGenerator[list[Listed], None]:
+        """Yield a directory's entries in pages; exhaust or close the generator.
+
+        `plain`: see `readdir`. Raises ENOTDIR, EACCES.
+        """
+        return self._directories.pages(ino, plain=plain, caller=caller)
+
+    def try_names(self, ino: int) -> list[Name] | None:
+        """Return a fully cached directory's entries in cookie order; do not modify the list."""
+        return self._directories.try_names(ino)
+
+    def fresh(self, listed: Listed) -> Attr | None:
+        """Return the newest known attributes of a listed entry, or None if it was deleted."""
+        return self._directories.fresh(listed)
+
+    async def fsyncdir(self, handle: int) -> None:
+        """Return when every change made in the directory is durable. Raises EIO after a loss."""
+        await self._directories.fsyncdir(handle)
+
+    async def releasedir(self, handle: int) -> None:
+        """Close a directory."""
+        await self._directories.releasedir(handle)
+
+    def try_releasedir(self, handle: int) -> bool:
+        """Non-blocking form of `releasedir`; always succeeds."""
+        return self._directories.try_releasedir(handle)
+
+    # --- attributes
+
+    async def setattr(
+        self, ino: int, *, mode: int | None = None, uid: int | None = None,
+        gid: int | None = None, size: int | None = None, atime_ns: int | None = None,
+        mtime_ns: int | None = None, now: bool = False, drop_ids: bool = False,
+        caller: Caller | None = None,
+    ) -> Attr:  # fmt: skip
+        """Change an inode's attributes; None leaves one unchanged. See `meta.SetAttr`.
+
+        Raises EFBIG, EINVAL, EISDIR, ENOENT, ENOSPC, EACCES, EPERM.
+        """
+        return await self.attributes.setattr(
+            ino, mode=mode, uid=uid, gid=gid, size=size, atime_ns=atime_ns, mtime_ns=mtime_ns,
+            now=now, drop_ids=drop_ids, caller=caller,
+        )  # fmt: skip
+
+    def try_setattr(
+        self, ino: int, *, mode: int | None = None, uid: int | None = None,
+        gid: int | None = None, atime_ns: int | None = None, mtime_ns: int | None = None,
+        now: bool = False, caller: Caller | None = None,
+    ) -> Attr | None:  # fmt: skip
+        """Non-blocking form of `setattr`; cannot change the size."""
+        return self.attributes.try_setattr(
+            ino, mode=mode, uid=uid, gid=gid, atime_ns=atime_ns, mtime_ns=mtime_ns, now=now,
+            caller=caller,
+        )  # fmt: skip
+
+    async def statfs(self, ino: int = 0) -> Totals:
+        """Return the cluster's capacity and free space in bytes, and its inode counts.
+
+        For an inode inside a directory quota, the values reflect that quota.
+        """
+        return await self.attributes.statfs(ino)
+
+    async def getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes:
+        """Return an extended attribute. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        return await self.attributes.getxattr(ino, name, caller=caller)
+
+    def try_getxattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> bytes | None:
+        """Non-blocking form of `getxattr`. Raises ENODATA, EACCES, ENOTSUP, EINVAL."""
+        return self.attributes.try_getxattr(ino, name, caller=caller)
+
+    async def find_xattr(self, ino: int, name: bytes) -> bytes | None:
+        """Return the value of an extended attribute, or None if it does not exist."""
+        return await self.attributes.find_xattr(ino, name)
+
+    async def listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes]:
+        """Return the names of all extended attributes that the caller may see."""
+        return await self.attributes.listxattr(ino, caller=caller)
+
+    def try_listxattr(self, ino: int, *, caller: Caller | None = None) -> frozenset[bytes] | None:
+        """Non-blocking form of `listxattr`."""
+        return self.attributes.try_listxattr(ino, caller=caller)
+
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, flags: int = 0, *, caller: Caller | None = None
+    ) -> None:
+        """Set an extended attribute; `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA..."""
+        await self.attributes.setxattr(ino, name, value, flags, caller=caller)
+
+    async def removexattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> None:
+        """Remove an extended attribute. Raises ENODATA, ENOTSUP, EINVAL."""
+        await self.attributes.removexattr(ino, name, caller=caller)
+
+    # --- open files
+
+    async def open(
+        self, ino: int, flags: int, *, caller: Caller | None = None, drop_ids: bool = False
+    ) -> int:
+        """Open a file and return a handle. Honours O_TRUNC, O_APPEND and O_SYNC.
+
+        With `drop_ids`, O_TRUNC clears the set-id bits. Raises ENOENT, EISDIR, EACCES, EPERM,
+        EROFS.
+        """
+        return await self._contents.open(ino, flags, caller=caller, drop_ids=drop_ids)
+
+    def try_open(self, ino: int, flags: int, *, caller: Caller | None = None) -> int | None:
+        """Non-blocking form of `open`. Raises EISDIR, EACCES."""
+        return self._contents.try_open(ino, flags, caller=caller)
+
+    async def create_file(
+        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
+        umask: int = 0, caller: Caller | None = None,
+    ) -> tuple[int, Attr]:  # fmt: skip
+        """Create and open a regular file; without O_EXCL, open an existing file instead."""
+        return await self._contents.create_file(
+            parent, name, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
+        )
+
+    def try_create_file(
+        self, parent: int, name: bytes, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
+        umask: int = 0, caller: Caller | None = None,
+    ) -> tuple[int, Attr] | None:  # fmt: skip
+        """Non-blocking form of `create_file`; also returns None if the name exists."""
+        return self._contents.try_create_file(
+            parent, name, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
+        )
+
+    async def create_unnamed(
+        self, parent: int, mode: int, flags: int, *, uid: int = 0, gid: int = 0,
+        umask: int = 0, caller: Caller | None = None,
+    ) -> tuple[int, Attr]:  # fmt: skip
+        """Create and open an unnamed file, like O_TMPFILE; `link` can name it later.
+
+        With O_EXCL it cannot be linked. An unnamed file is deleted when its last handle is closed.
+        Raises ENOENT, ENOTDIR.
+        """
+        return await self._contents.create_unnamed(
+            parent, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
+        )
+
+    async def keep(self, ino: int, seconds: float) -> None:
+        """Keep a file from being reclaimed for some seconds from now. Raises ENOENT."""
+        await self._contents.keep(ino, seconds)
+
+    async def write(self, fh: int, offset: int, data: bytes | Kept, *, placed: bool = False) -> int:
+        """Buffer a write and return the number of bytes accepted.
+
+        O_APPEND ignores `offset` unless `placed` is set. `placed` marks pages modified through
+        mmap, which the kernel may write back through any open handle. Raises ENOSPC, EDQUOT, EFBIG,
+        EPERM, EIO.
+        """
+        return await self._contents.write(fh, offset, data, placed=placed)
+
+    def try_write(
+        self, fh: int, offset: int, data: Any, landing: Landing | None = None, *,
+        placed: bool = False,
+    ) -> int | None:  # fmt: skip
+        """Non-blocking form of `write`; `data` may be a memoryview. Raises EBADF, EFBIG, EIO.
+
+        The data is copied, unless it was received into `landing` and can stay there.
+        """
+        return self._contents.try_write(fh, offset, data, landing, placed=placed)
+
+    async def flush(self, fh: int, owner: int | None = None) -> None:
+        """Handle close(2): release the POSIX locks of `owner` and report lost data.
+
+        Does not wait for dirty data to be committed.
+        """
+        await self._contents.flush(fh, owner)
+
+    def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
+        """Non-blocking form of `flush`; returns True on success. Raises EIO."""
+        return self._contents.try_flush(fh, owner)
+
+    async def fsync(self, fh: int, *, datasync: bool = False) -> None:
+        """Make everything written to the file durable. Raises EIO once after a loss, ENOSPC."""
+        await self._contents.fsync(fh, datasync=datasync)
+
+    def try_fsync(self, fh: int) -> bool | None:
+        """Non-blocking form of `fsync`; returns True if nothing is uncommitted. Raises EIO."""
+        return self._contents.try_fsync(fh)
+
+    async def sync(self) -> None:
+        """Make all of this client's data and metadata changes durable."""
+        await self._contents.sync()
+
+    async def sync_names(self) -> None:
+        """Make all namespace and attribute changes durable, without flushing dirty data."""
+        await self._contents.sync_names()
+
+    async def release(self, fh: int) -> None:
+        """Close a handle and release its flocks and OFD locks.
+
+        Dirty data is left to the flush timer; call `fsync` first for durability.
+        """
+        await self._contents.release(fh)
+
+    def try_release(self, fh: int) -> bool | None:
+        """Non-blocking form of `release`; returns True if the handle was closed."""
+        return self._contents.try_release(fh)
+
+    def handle(self, fh: int) -> Handle:
+        """Return the open file for a handle number. Raises EBADF."""
+        return self._handles.handle(fh)
+
+    def is_written(self, ino: int) -> bool:
+        """Return whether a file is open for writing on this client."""
+        return self._handles.is_written(ino)
+
+    # --- reading
+
+    async def read(self, fh: int, offset: int, length: int) -> bytes:
+        """Read up to `length` bytes at `offset`; the result is short only at end of file."""
+        return await self._reader.read(fh, offset, length)
+
+    def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
+        """Non-blocking form of `read`."""
+        return self._reader.try_read(fh, offset, length)
+
+    async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
+        """Read like `read`, but include data that is appended during the call.
+
+        The result is short only if the file ends there on return. A kernel that has already seen
+        the new size would pad a short read with zeroes.
+        """
+        return await self._reader.read_to_end(fh, offset, length)
+
+    # --- ranges
+
+    async def fallocate(self, fh: int, mode: int, offset: int, length: int) -> None:
+        """Extend a file, or punch or zero a range, like the Linux system call.
+
+        Space is not reserved: a request that does not fit now is refused, but a later write may
+        still fail with ENOSPC. `mode` 0 extends the file, KEEP_SIZE alone changes nothing, and
+        PUNCH_HOLE | KEEP_SIZE and ZERO_RANGE (| KEEP_SIZE) create a hole. The change is as durable
+        as a write. Raises EBADF, EINVAL, EFBIG, ENOSPC, EOPNOTSUPP.
+        """
+        await self._ranges.fallocate(fh, mode, offset, length)
+
+    async def lseek(self, fh: int, offset: int, whence: int) -> int:
+        """Find the next data or hole (SEEK_DATA, SEEK_HOLE), including uncommitted writes.
+
+        A block (`SEEK_BLOCK`) with any data is data.
+
+        Raises ENXIO past the end, or when no data follows; EINVAL for another `whence`.
+        """
+        return await self._ranges.lseek(fh, offset, whence)
+
+    async def copy_file_range(
+        self, fh_in: int, offset_in: int, fh_out: int, offset_out: int, length: int, flags: int = 0
+    ) -> int:
+        """Copy up to `length` bytes; return the count, or 0 at the end of the source.
+
+        The copy is by reference and durable on return. Short ranges and data that cannot be shared
+        are read and buffered as by `write`, up to 16 MiB per call. Raises EBADF, EINVAL (flags,
+        overlap, not a regular file), EISDIR, EFBIG, and the errors of `read` and `write`.
+        """
+        return await self._ranges.copy_file_range(
+            fh_in, offset_in, fh_out, offset_out, length, flags
+        )
+
+    # --- locks
+
+    async def setlk(
+        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
+        flock: bool = False, fh: int | None = None,
+    ) -> None:  # fmt: skip
+        """Lock, convert or unlock the inclusive byte range `[start, end]`.
+
+        `kind` is 0 for read, 1 for write and 2 for unlock. With `wait` the call queues until the
+        lock is available; cancelling leaves the queue. A flock covers the whole file. Locks taken
+        with `fh` are released when that handle is closed. Raises EAGAIN, EDEADLK (POSIX), EINVAL,
+        ENOLCK, ENOENT, ETIMEDOUT (no leader).
+        """
+        await self._locks.setlk(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh)
+
+    def try_setlk(
+        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
+        flock: bool = False, fh: int | None = None,
+    ) -> bool:  # fmt: skip
+        """Non-blocking form of `setlk`; returns True if done. Raises EAGAIN, EINVAL, ENOLCK."""
+        return self._locks.try_setlk(
+            ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh
+        )
+
+    async def getlk(
+        self, ino: int, owner: int, start: int, end: int, kind: int, pid: int = 0, *,
+        flock: bool = False,
+    ) -> tuple[int, int, int, int] | None:  # fmt: skip
+        """Return a conflicting lock as `(start, end, kind, pid)`, or None; pid 0 is remote."""
+        return await self._locks.getlk(ino, owner, start, end, kind, pid, flock=flock)
+
+    def holds_locks(self, ino: int, owner: int | None = None) -> bool:
+        """Return whether the POSIX `owner`, or any local owner, may hold locks on a file."""
+        return self._locks.holds_locks(ino, owner)
+
+    # --- paths
+
+    async def walk(self, path: str | bytes, *, follow: bool = True) -> Attr:
+        """Resolve a path and return its attributes. Raises ENOENT, ENOTDIR, ELOOP."""
+        return await self._paths.walk(path, follow=follow)
+
+    async def list_directory(self, path: str | bytes) -> list[Listed]:
+        """Return all entries of a directory."""
+        return await self._paths.list_directory(path)
+
+    async def read_file(self, path: str | bytes) -> bytes:
+        """Return the entire content of a file."""
+        return await self._paths.read_file(path)
+
+    async def write_file(
+        self, path: str | bytes, data: bytes, *, mode: int = 0o644, sync: bool = False
+    ) -> Attr:
+        """Create or overwrite a file; with `sync`, the data is durable on return."""
+        return await self._paths.write_file(path, data, mode=mode, sync=sync)
+
+    async def make_directories(self, path: str | bytes, mode: int = 0o755) -> Attr:
+        """Create a directory and any missing parents."""
+        return await self._paths.make_directories(path, mode)
+
+    async def path_of(self, ino: int) -> bytes:
+        """Return the path of a directory. Raises ENOENT if it is removed or moved meanwhile."""
+        return await self._paths.path_of(ino)
+
+    # --- tree jobs
+
+    async def take_tree(self, request: TakeTree) -> dict[str, Any]:
+        """Start a tree copy job and return a dict with its `id`. Raises Refused."""
+        return await self._trees.take_tree(request)
+
+    async def job(self, number: int, caller: Caller | None) -> dict[str, Any]:
+        """Return the status of a job that the caller started."""
+        return await self._trees.job(number, caller)
+
+    async def control_job(self, request: ControlJob) -> dict[str, Any]:
+        """Pause, resume, cancel or throttle a job that the caller started; return its status."""
+        return await self._trees.control_job(request)
+
+    # --- handover to another process
+
+    async def hand_over(self, deadline: float) -> Handed:
+        """Commit all changes, suspend the session, and return the state for the new process.
+
+        The client must not be used during or after this call, except for `keep_on`. If a commit
+        fails, the error is raised and the client resumes.
+        """
+        return await self._handover.hand_over(deadline)
+
+    def keep_on(self) -> None:
+        """Resume the session after an aborted handover."""
+        self._handover.keep_on()
+
+    def take_over(self, handed: Handed) -> None:
+        """Import another process's state; call this before any other operation."""
+        self._handover.take_over(handed)

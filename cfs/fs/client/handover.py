@@ -77,11 +77,7 @@ class Handover:
         self._locks = locks
 
     async def hand_over(self, deadline: float) -> Handed:
-        """Commit all changes, suspend the session, and return the state for the new process.
-
-        The client must not be used during or after this call, except for `keep_on`. If a commit
-        fails, the error is raised and the client resumes.
-        """
+        """Commit all changes, suspend the session, and return the state for the new process."""
         client = self.client
         try:
             await client.writeback.flush_all(deadline)

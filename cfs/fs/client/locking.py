@@ -57,13 +57,7 @@ class Locking:
         self, ino: int, owner: int, start: int, end: int, kind: int, pid: int, *, wait: bool,
         flock: bool = False, fh: int | None = None,
     ) -> None:  # fmt: skip
-        """Lock, convert or unlock the inclusive byte range `[start, end]`.
-
-        `kind` is 0 for read, 1 for write and 2 for unlock. With `wait` the call queues until the
-        lock is available; cancelling leaves the queue. A flock covers the whole file. Locks taken
-        with `fh` are released when that handle is closed. Raises EAGAIN, EDEADLK (POSIX), EINVAL,
-        ENOLCK, ENOENT, ETIMEDOUT (no leader).
-        """
+        """Lock, convert or unlock the inclusive byte range `[start, end]`."""
         if ino >= PAST:
             return  # snapshots are immutable and need no locks
         if flock:

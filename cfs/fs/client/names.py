@@ -248,11 +248,7 @@ class Names:
         self, parent: int, name: bytes, mode: int, *, uid: int = 0, gid: int = 0, rdev: int = 0,
         target: bytes = b"", opened: bool = False, umask: int = 0, caller: Caller | None = None,
     ) -> tuple[Attr, File | None]:  # fmt: skip
-        """Create an inode of the type in `mode`; return its attributes and any `File`.
-
-        The umask applies unless the directory has a default ACL. With `opened`, a regular file's
-        open count is incremented. Raises EEXIST, ENOENT, ENOTDIR, ENAMETOOLONG, EMLINK and others.
-        """
+        """Create an inode of the type in `mode`; return its attributes and any `File`."""
         refuse(parent)
         client = self.client
         shard, regular = shard_of(Ino(parent)), stat.S_ISREG(mode)
@@ -417,10 +413,7 @@ class Names:
     async def unlink(
         self, parent: int, name: bytes, *, ino: int = 0, caller: Caller | None = None
     ) -> None:
-        """Unlink a non-directory; an open file survives until its last close.
-
-        If `ino` is not 0, the entry must refer to that inode, or ESTALE is raised.
-        """
+        """Unlink a non-directory; an open file survives until its last close."""
         if parent == TRASH:
             await self._snapshots.trash.purge(name)
             return
@@ -547,11 +540,7 @@ class Names:
         self, parent: int, name: bytes, new_parent: int, new_name: bytes, flags: int = 0, *,
         replaces: int = -1, caller: Caller | None = None,
     ) -> None:  # fmt: skip
-        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
-
-        `replaces` is the inode that must have the new name, 0 for none or -1 for any. A mismatch
-        raises ESTALE.
-        """
+        """Rename an entry like renameat2(2); `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE."""
         if parent == TRASH and new_parent < PAST:
             ino, note = await self._snapshots.thrown(name)
             await self.link(ino, new_parent, new_name)

@@ -68,13 +68,7 @@ class Ranges:
     # --- allocating and punching
 
     async def fallocate(self, fh: int, mode: int, offset: int, length: int) -> None:
-        """Extend a file, or punch or zero a range, like the Linux system call.
-
-        Space is not reserved: a request that does not fit now is refused, but a later write may
-        still fail with ENOSPC. `mode` 0 extends the file, KEEP_SIZE alone changes nothing, and
-        PUNCH_HOLE | KEEP_SIZE and ZERO_RANGE (| KEEP_SIZE) create a hole. The change is as durable
-        as a write. Raises EBADF, EINVAL, EFBIG, ENOSPC, EOPNOTSUPP.
-        """
+        """Extend a file, or punch or zero a range, like the Linux system call."""
         handle = self._handles.handle(fh)
         file = handle.file
         _check_modes(handle, mode, offset, length)
@@ -135,12 +129,7 @@ class Ranges:
     # --- seeking
 
     async def lseek(self, fh: int, offset: int, whence: int) -> int:
-        """Find the next data or hole (SEEK_DATA, SEEK_HOLE), including uncommitted writes.
-
-        A block (`SEEK_BLOCK`) with any data is data.
-
-        Raises ENXIO past the end, or when no data follows; EINVAL for another `whence`.
-        """
+        """Find the next data or hole (SEEK_DATA, SEEK_HOLE), including uncommitted writes."""
         file = self._handles.handle(fh).file
         if whence not in {os.SEEK_DATA, os.SEEK_HOLE}:
             raise FsError(errno.EINVAL)
@@ -196,12 +185,7 @@ class Ranges:
     async def copy_file_range(
         self, fh_in: int, offset_in: int, fh_out: int, offset_out: int, length: int, flags: int = 0
     ) -> int:
-        """Copy up to `length` bytes; return the count, or 0 at the end of the source.
-
-        The copy is by reference and durable on return. Short ranges and data that cannot be shared
-        are read and buffered as by `write`, up to 16 MiB per call. Raises EBADF, EINVAL (flags,
-        overlap, not a regular file), EISDIR, EFBIG, and the errors of `read` and `write`.
-        """
+        """Copy up to `length` bytes; return the count, or 0 at the end of the source."""
         source, target = self._handles.handle(fh_in), self._handles.handle(fh_out)
         if flags or min(offset_in, offset_out, length) < 0:
             raise FsError(errno.EINVAL)

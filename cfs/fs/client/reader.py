@@ -86,11 +86,7 @@ class Reader:
         return None if data is None else self._finish_read(handle, attr, span, data)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
-        """Read like `read`, but include data that is appended during the call.
-
-        The result is short only if the file ends there on return. A kernel that has already seen
-        the new size would pad a short read with zeroes.
-        """
+        """Read like `read`, but include data that is appended during the call."""
         file = self._handles.handle(fh).file
         data = await self.read(fh, offset, length)
         while len(data) < length:
