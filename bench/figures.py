@@ -1,11 +1,11 @@
-"""The arithmetic and the tables of the comparison. Pure.
+"""Statistics and Markdown tables for the benchmark comparison, without I/O.
 
-A run is `{row: rate or error text}`, as fsbench prints it; every rate is better when higher. A
-figure is the median over rounds. The floors: sequential write and read reach gluster disperse; no
-other row lies below a third of it; rows of metadata reach nine tenths of the better of gluster
-replica 3 and MooseFS goal 2. A floor stands when its peers were measured. Where the bare
-pass-through lies below the same floor in the same rounds, FUSE in Python cannot reach it here: the
-row is reported as such, not as missed.
+A run is `{row: rate or error text}`, as fsbench prints it, and higher rates are better. A result is
+the median over the rounds. Each row has floors (minimum targets): sequential write and read must
+match gluster disperse; other rows must reach a third of it; metadata rows must reach 0.9 of the
+better of gluster replica 3 and MooseFS goal 2. A floor applies only if its peers were measured. If
+the bare pass-through misses a floor in the same rounds, FUSE in Python cannot reach it on this
+machine, and the row is reported that way.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ PROBES = (
 
 
 def with_needs(rows):
-    """Give the rows with those they build on, in the order fsbench runs them."""
+    """Return the benchmark rows plus their prerequisites, in the order fsbench runs them."""
     wanted = set(rows)
     for row in rows:
         wanted.update(NEEDS.get(row, ()))
@@ -59,60 +59,60 @@ def with_needs(rows):
 
 
 def added(runs):
-    """Give what clients that worked at once did together; a row that failed anywhere says why."""
-    found = {}
+    """Sum the rates of concurrent clients; a row that failed on any client keeps the error."""
+    results = {}
     for row in (r for r in ROWS if all(r in run for run in runs)):
         rates = [run[row] for run in runs]
         errors = [rate for rate in rates if isinstance(rate, str)]
-        found[row] = errors[0] if errors else sum(rates)
-    return found
+        results[row] = errors[0] if errors else sum(rates)
+    return results
 
 
 def medians(runs):
-    """Give the median of each row over runs; None for a row without a rate."""
+    """Returnthe median of each row over runs; None for a row without a rate."""
     rows = [r for r in ROWS if any(r in run for run in runs)]
-    found = {}
+    results = {}
     for row in rows:
         rates = [run[row] for run in runs if isinstance(run.get(row), int | float)]
-        found[row] = statistics.median(rates) if rates else None
-    return found
+        results[row] = statistics.median(rates) if rates else None
+    return results
 
 
 def ratio(one, other):
-    """Give one / other; None when either is missing or the divisor is 0."""
+    """Returnone / other; None when either is missing or the divisor is 0."""
     return one / other if one is not None and other else None
 
 
 def paired_ratio(pairs: Sequence[Sequence[float]]) -> tuple[float, float]:
-    """Give the geometric mean of one / other over pairs, and its standard error; NaN of one."""
+    """Return the geometric mean of the pairs' ratios and its standard error (NaN for one)."""
     logs = [math.log(one / other) for one, other in pairs]
     mean = math.exp(statistics.mean(logs))
     deviation = statistics.stdev(logs) if len(logs) > 1 else math.nan
     return mean, mean * deviation / math.sqrt(len(logs))
 
 
-def floors_of(row, found):
-    """Give `(name, rate)` of every floor this row has, by the medians of each system."""
+def floors_of(row, results):
+    """Return the name and rate of each minimum target of a benchmark row."""
     floors = []
-    disperse = found.get("gluster", {}).get(row)
+    disperse = results.get("gluster", {}).get(row)
     if disperse is not None:
         equal = row in EQUAL
         name = "= gluster" if equal else "gluster / 3"
         floors.append((name, disperse * (1 if equal else OTHERS_SHARE)))
-    rates = [(found.get(key, {}).get(row) or 0.0, name) for key, name in METADATA_PEERS.items()]
+    rates = [(results.get(key, {}).get(row) or 0.0, name) for key, name in METADATA_PEERS.items()]
     best, name = max(rates)
     if row in METADATA and best:
         floors.append((f"{METADATA_SHARE} {name}", best * METADATA_SHARE))
     return floors
 
 
-def verdict(row, found):
-    """Say whether a row meets its floors."""
-    rate, bare = found.get("cfs", {}).get(row), found.get("pass", {}).get(row)
+def verdict(row, results):
+    """Describe whether a benchmark row meets its minimum targets."""
+    rate, bare = results.get("cfs", {}).get(row), results.get("pass", {}).get(row)
     if rate is None:
         return "failed"
-    said = [_judge(name, floor, rate, bare) for name, floor in floors_of(row, found)]
-    return "; ".join(said) or "no peer"
+    verdicts = [_judge(name, floor, rate, bare) for name, floor in floors_of(row, results)]
+    return "; ".join(verdicts) or "no peer"
 
 
 def _judge(name, floor, rate, bare):
@@ -123,12 +123,12 @@ def _judge(name, floor, rate, bare):
     return f"**below {name}**"
 
 
-def worst(found, count):
-    """Give the rows farthest below their floors; without a peer, below the pass-through."""
-    cfs, bare = found.get("cfs", {}), found.get("pass", {})
+def worst(results, count):
+    """Return the rows farthest below their targets, or else below the pass-through."""
+    cfs, bare = results.get("cfs", {}), results.get("pass", {})
 
     def base(row):
-        return max((rate for _, rate in floors_of(row, found)), default=bare.get(row))
+        return max((rate for _, rate in floors_of(row, results)), default=bare.get(row))
 
     return sorted((r for r in cfs if base(r)), key=lambda r: ratio(cfs.get(r), base(r)) or 0.0)[
         :count
@@ -136,7 +136,7 @@ def worst(found, count):
 
 
 def number(value):
-    """Write a rate or ratio with what digits it bears."""
+    """Format a rate or ratio with about three significant digits."""
     if value is None:
         return "-"
     if value >= 100:
@@ -145,13 +145,13 @@ def number(value):
 
 
 def markdown(head, lines, left=1):
-    """Make a table; the first `left` columns and the last are text."""
+    """Format a Markdown table, with the first `left` columns aligned left."""
     rule = [":---" if i < left else "---:" for i in range(len(head))]
     return "\n".join("| " + " | ".join(line) + " |" for line in (head, rule, *lines)) + "\n"
 
 
 def spread(runs, row):
-    """Write the lowest and highest rate of a row over the runs, or what failed."""
+    """Format the lowest and highest rate of a row over all runs, and any errors."""
     rates = [r[row] for r in runs if isinstance(r.get(row), int | float)]
     errors = [r[row] for r in runs if isinstance(r.get(row), str)]
     text = f"{number(min(rates))} to {number(max(rates))}" if rates else ""
@@ -160,30 +160,30 @@ def spread(runs, row):
 
 def figures_table(runs_by_key, labels):
     """Make the main table: medians, ratios, floors. `runs_by_key` includes `cfs`."""
-    found = {key: medians(runs) for key, runs in runs_by_key.items()}
-    others = [key for key in found if key not in {"cfs", "local"}]
-    head = ["row", *(labels[k] for k in found), *(f"CFS / {labels[k]}" for k in others), "floor"]
+    results = {key: medians(runs) for key, runs in runs_by_key.items()}
+    others = [key for key in results if key not in {"cfs", "local"}]
+    head = ["row", *(labels[k] for k in results), *(f"CFS / {labels[k]}" for k in others), "floor"]
     lines = []
-    for row in (r for r in ROWS if r in found["cfs"]):
+    for row in (r for r in ROWS if r in results["cfs"]):
         unit = "MB/s" if row in BULK else "/s"
-        cells = [number(found[k].get(row)) for k in found]
-        ratios = [number(ratio(found["cfs"][row], found[k].get(row))) for k in others]
-        lines.append([f"{row} ({unit})", *cells, *ratios, verdict(row, found)])
+        cells = [number(results[k].get(row)) for k in results]
+        ratios = [number(ratio(results["cfs"][row], results[k].get(row))) for k in others]
+        lines.append([f"{row} ({unit})", *cells, *ratios, verdict(row, results)])
     return markdown(head, lines)
 
 
 def rates_table(runs_by_key, labels):
-    """Make the table of CFS's medians, each beside its ratio to the best of its `EQUALS`."""
-    found = {key: medians(runs) for key, runs in runs_by_key.items()}
-    rows = [row for row in ROWS if any(row in rates for rates in found.values())]
+    """Format the table of CFS medians and their ratios to the best comparable system."""
+    results = {key: medians(runs) for key, runs in runs_by_key.items()}
+    rows = [row for row in ROWS if any(row in rates for rates in results.values())]
     columns = {"row": [f"{row} ({'MB/s' if row in BULK else '/s'})" for row in rows]}
     for key, (name, keys) in EQUALS.items():
-        if key not in found:
+        if key not in results:
             continue
-        columns[labels[key]] = [number(found[key].get(row)) for row in rows]
-        if peers := [found[peer] for peer in keys if peer in found]:
+        columns[labels[key]] = [number(results[key].get(row)) for row in rows]
+        if peers := [results[peer] for peer in keys if peer in results]:
             columns[f"of {name}"] = [
-                number(ratio(found[key].get(row), max(peer.get(row) or 0 for peer in peers)))
+                number(ratio(results[key].get(row), max(peer.get(row) or 0 for peer in peers)))
                 for row in rows
             ]
     return markdown(list(columns), zip(*columns.values(), strict=True))
@@ -197,7 +197,7 @@ def spread_table(runs_by_key, labels):
 
 
 def probe_table(probes, labels):
-    """Make the table of what the machine could do before and after each run."""
+    """Format the table of machine speed probes before and after each run."""
     lines = [
         [
             f"{labels[p['key']]} {p['round']}",
@@ -209,7 +209,7 @@ def probe_table(probes, labels):
 
 
 def between(text, begin, end, new):
-    """Replace what stands between two marks; append both when they are missing."""
+    """Replace the text between two markers, appending the markers if they are missing."""
     if begin not in text or end not in text:
         text = f"{text.rstrip()}\n\n{begin}\n{end}\n"
     head, _, rest = text.partition(begin)

@@ -35,7 +35,7 @@ def installed():
 
 
 class Gluster:
-    """One volume, mounted."""
+    """A mounted GlusterFS volume to benchmark."""
 
     fsync = "fsync on each of the 3 bricks (traced once: 60 for 20); all bricks on this one disk"
 
@@ -98,7 +98,7 @@ class Gluster:
 
 
 def _host():
-    """Give a name of this machine that glusterd takes for a brick: not localhost, on loopback."""
+    """Return a host name for bricks: it must resolve to loopback but not be localhost."""
     name = socket.gethostname()
     try:
         if socket.gethostbyname(name) == "127.0.0.1" and name != "localhost":

@@ -2,8 +2,8 @@
 
     python -m bench.meta_host [directory]
 
-Prints, beside the figures, what one append and sync of the same size costs here, as a yardstick.
-All three nodes share one event loop, so a proposal pays the processor work of three replicas.
+Also prints the cost of one append and sync of the same size, as a baseline.
+All three nodes share one event loop, so a proposal pays the CPU cost of three replicas.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ async def measure(path: Path) -> None:
             elapsed = time.perf_counter() - started
             report(f"propose, {parallel} clients", times, elapsed)
             busy = time.process_time() - busy
-            print(f"{'':32} {busy / len(times) * 1e6:8.0f} us of processor a proposal, 3 replicas")
+            print(f"{'':32} {busy / len(times) * 1e6:8.0f} us of CPU per proposal, 3 replicas")
         reads = 20000
         before = time.perf_counter()
         for _ in range(reads):

@@ -1,7 +1,7 @@
-"""What every compared system shares: a life on this machine, bounded, leaving nothing behind.
+"""Starts and stops the file systems that the benchmark compares.
 
-A system is started, gives the directory to work in, and stops exactly what it started. Each keeps
-its state below one directory of its own.
+Each system returns a directory to work in, stops exactly the processes that it started, and keeps
+its state in its own directory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class SystemFailedError(Exception):
 
 
 class System(Protocol):
-    """One column of the table."""
+    """A file system under benchmark."""
 
     key: str
     label: str
@@ -38,7 +38,7 @@ class System(Protocol):
     def start(self) -> Path: ...
 
     def another(self, number: int) -> Path:
-        """Mount once more, as another machine would; `stop` ends that too."""
+        """Create an additional client mount, which `stop` also removes."""
         ...
 
     def stop(self) -> None: ...
@@ -47,29 +47,29 @@ class System(Protocol):
 
 
 def run(*words, check=True, timeout_s=COMMAND_S):
-    """Run a command to its end; its output. Raises SystemFailedError with what it said."""
+    """Run a command and return its output. Raises SystemFailedError with its error text."""
     done = subprocess.run(
         [str(w) for w in words], capture_output=True, text=True, timeout=timeout_s, check=False
     )
     if check and done.returncode:
-        said = (done.stderr or done.stdout).strip()
+        message = (done.stderr or done.stdout).strip()
         raise SystemFailedError(
-            f"'{' '.join(map(str, words))}' ended with {done.returncode}: {said}"
+            f"'{' '.join(map(str, words))}' ended with {done.returncode}: {message}"
         )
     return done.stdout
 
 
-def until(condition, what, patience_s=30.0):
+def until(condition, what, timeout_s=30.0):
     """Wait for `condition`; raises SystemFailedError naming `what`."""
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise SystemFailedError(f"{what} in {patience_s:.0f} s")
+            raise SystemFailedError(f"{what} in {timeout_s:.0f} s")
         time.sleep(0.05)
 
 
 def package_version(name):
-    """Give the version of a Debian package, or ''."""
+    """Returnthe version of a Debian package, or ''."""
     return run("dpkg-query", "-W", "-f=${Version}", name, check=False).strip()
 
 
@@ -79,7 +79,7 @@ def unmount(mountpoint):
 
 
 class Local:
-    """A plain directory on the disk that everything else lies on too."""
+    """The baseline: a plain directory on the disk that all other systems use."""
 
     key = "local"
     fsync = "one disk synced by its own file system; one copy"
@@ -105,7 +105,7 @@ class Local:
 
 
 class PassthroughMount:
-    """`bench.passthrough` over a directory of that disk."""
+    """The FUSE baseline: `bench.passthrough` mounted over a local directory."""
 
     key = "pass"
     label = "pass-through"
@@ -143,10 +143,9 @@ class PassthroughMount:
 
 
 class Cfs:
-    """What is mounted at MOUNT by the cluster of STATE, or else a fresh cluster for each run.
+    """CFS under benchmark: the existing mount, or else a fresh cluster for each run.
 
-    Fresh, because fsbench writes the same bytes every time, and a cluster that still knows those of
-    the run before would deduplicate them.
+    fsbench writes the same bytes every time, so a reused cluster would deduplicate them.
     """
 
     key = "cfs"
@@ -198,17 +197,17 @@ class Cfs:
         return f"{importlib.metadata.version('cfs')} {commit}".strip()
 
     def pids(self):
-        """Name every process of the cluster on this machine."""
-        found = {}
+        """Return the pid of each local cluster process, by node name."""
+        pids = {}
         for path in sorted(self.state.glob("*/cfs.toml")):
             pid = processes.running(path.parent)
             if pid is not None:
-                found[path.parent.name] = pid
-        return found
+                pids[path.parent.name] = pid
+        return pids
 
 
 class OneMaster(Cfs):
-    """As little redundancy of metadata as MooseFS has: one node. Always a cluster of its own."""
+    """A fresh CFS cluster with one metadata node, for comparison with MooseFS."""
 
     key = "cfs1"
     label = "CFS, 1 metadata node"
@@ -218,26 +217,26 @@ class OneMaster(Cfs):
 
 def pids_of(*names):
     """List the processes whose program is one of `names`."""
-    found = set()
+    pids = set()
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit() and _alive(entry.name):
             try:
                 if (entry / "comm").read_text().strip() in names:
-                    found.add(int(entry.name))
+                    pids.add(int(entry.name))
             except OSError:
                 continue
-    return found
+    return pids
 
 
-def end(pids, patience_s=10.0):
-    """End these processes, by force at last."""
+def end(pids, timeout_s=10.0):
+    """Stop processes with SIGTERM, and with SIGKILL after the timeout."""
     for number in (signal.SIGTERM, signal.SIGKILL):
         for pid in list(pids):
             try:
                 os.kill(pid, number)
             except ProcessLookupError:
                 pids.discard(pid)
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         while pids and time.monotonic() < deadline:
             for pid in list(pids):
                 if not _alive(pid):

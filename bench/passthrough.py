@@ -1,4 +1,4 @@
-"""A bare pass-through file system on pyfuse3: what FUSE in Python costs with nothing behind it.
+"""A minimal pyfuse3 pass-through file system, to measure the cost of FUSE in Python.
 
     python -m bench.passthrough SOURCE MOUNTPOINT
 
@@ -34,7 +34,7 @@ def _errors():
 
 
 class Passthrough(Operations):
-    """The source tree; an inode is known by its parent and name, so directories may be renamed."""
+    """Forwards FUSE requests to a directory, tracking each inode by parent and name."""
 
     def __init__(self, source):
         super().__init__()
@@ -205,11 +205,11 @@ class Passthrough(Operations):
 
     async def statfs(self, ctx):
         del ctx
-        found = os.statvfs(self._source)
+        status = os.statvfs(self._source)
         reply = pyfuse3.StatvfsData()
         for field in ("f_bsize", "f_frsize", "f_blocks", "f_bfree", "f_bavail", "f_files",
                       "f_ffree", "f_favail", "f_namemax"):  # fmt: skip
-            setattr(reply, field, getattr(found, field))
+            setattr(reply, field, getattr(status, field))
         return reply
 
 

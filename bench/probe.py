@@ -1,6 +1,6 @@
-"""What this machine can do at this moment: synced appends and a bare Python loop.
+"""Measures the machine's current speed: synced appends and a plain Python loop.
 
-A figure taken while a probe was low says more of the machine than of the system under it.
+A result taken while these probes were low reflects the machine more than the file system.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ LOOPS = 2_000_000
 
 
 def probe(directory):
-    """Measure synced 4 KiB appends a second below `directory`, Python Mloop/s, the load average."""
+    """Measure synced 4 KiB appends per second, Python loop speed and the load average."""
     return {
         "fsyncs": _fsyncs(Path(directory)),
         "mloops": _mloops(),

@@ -1,4 +1,4 @@
-"""What bounds a row: it is run again on the CFS mount while its processes are watched.
+"""Finds the bottleneck of a benchmark row by profiling the CFS processes.
 
     python -m bench.profile ROW [ROW ...] --state STATE --mount MOUNT [--scale 0.1]
 
@@ -34,7 +34,7 @@ _TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def profile(row, cluster, mount, scale):
-    """Run `row` watched; give the section's text."""
+    """Profile one benchmark row, and return its report section."""
     pids = cluster.pids()
     plain, wall, cpu = _measure(row, mount, scale, pids, None)
     with tempfile.TemporaryDirectory() as kept:
@@ -46,7 +46,7 @@ def profile(row, cluster, mount, scale):
 
 
 def render(row, plain, rate, wall, cpu, sampled):
-    """Make the section of one row."""
+    """Format the profile of one benchmark row as Markdown."""
     whole = sum(s for n, s in cpu.items() if n != "fsbench")
     cells = [
         [n, f"{s:.2f}", f"{100 * s / wall:.0f} %", f"{max(0.0, 100 - 100 * s / wall):.0f} %"]
@@ -115,7 +115,7 @@ def _measure(row, mount, scale, pids, kept):
 
 
 def _with_a_row_before(row):
-    """Give the rows to run: some row must end before this one begins, so that it can be held."""
+    """Return the rows to run, including an earlier one after which fsbench can be paused."""
     rows = with_needs([row])
     if rows[0] != row or row == ROWS[0]:
         return rows
@@ -124,7 +124,7 @@ def _with_a_row_before(row):
 
 
 def _until_it_writes(bench):
-    """Return as fsbench has its big file open: its first row has begun. Raises RuntimeError."""
+    """Wait until fsbench opens its large file, starting the first row. Raises RuntimeError."""
     deadline = time.monotonic() + ROW_S_MAX
     while time.monotonic() < deadline and bench.poll() is None:
         try:
@@ -137,7 +137,7 @@ def _until_it_writes(bench):
 
 
 def _read_until(bench, row):
-    """Read fsbench's lines up to this row's; give what it says. Raises RuntimeError."""
+    """Read fsbench's output up to a row, and return that row's result. Raises RuntimeError."""
     deadline = time.monotonic() + ROW_S_MAX
     for line in bench.stderr:
         match = _LINE.match(line.rstrip())
@@ -180,7 +180,7 @@ def _end_watch(watchers):
 
 
 def _cpu_s(pid):
-    """Give user and system CPU of a process, its ended threads included. Seconds."""
+    """Return a process's user and system CPU seconds, including exited threads."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -1,4 +1,4 @@
-"""What a call costs: two processes on loopback, mutual TLS; latency, CPU of both sides, bulk.
+"""Measures RPC latency, CPU cost and throughput over mutual TLS on loopback.
 
 Run: `python bench/rpc.py`. Prints one line a case; nothing is asserted.
 """
@@ -69,7 +69,7 @@ async def serve(own, port_pipe):
 
 
 class Meter:
-    """CPU of both processes and wall time of a block."""
+    """Measures the wall time and the client and server CPU time of a block."""
 
     def __init__(self, pool):
         self.pool = pool

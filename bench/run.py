@@ -1,10 +1,10 @@
-"""The same work on CFS, on the disk below it, on a bare pass-through and on its peers.
+"""Benchmarks CFS against the local disk, a FUSE pass-through, GlusterFS and MooseFS.
 
     python -m bench.run --state STATE --mount MOUNT [--scale 1] [--rounds 3] [--only ROW,ROW]
                         [--peers gluster,gluster-replica,moosefs] [--clients 1]
 
-Systems run one at a time, each started for its run and stopped after it, in an order that turns
-with every round; a probe of the machine stands before and after each. Figures are medians. The
+Systems run one at a time, each started for its run and stopped after it, in an order that rotates
+with every round; a probe of the machine runs before and after each. Results are medians. The
 raw runs go to STATE/bench/runs.json after every run; ratios, spreads, probes and profiles to
 STATE/bench/report.md; the table of medians into docs/performance.md.
 """
@@ -34,24 +34,24 @@ PEERS = ("gluster", "gluster-replica", "moosefs")
 
 
 def systems_of(options):
-    """Make the systems to compare; peers that are not installed are refused by name."""
+    """Return the file systems to compare, including the selected peers."""
     own = options.state.absolute() / "bench"
-    found = [
+    systems = [
         Cfs(options.state, options.mount),
         Local(own / "local"),
         PassthroughMount(own / "pass"),
     ]
     for peer in options.peers:
         if peer == "moosefs":
-            found += [OneMaster(options.state, own / "mnt1"), moosefs.MooseFs(own / "moosefs")]
+            systems += [OneMaster(options.state, own / "mnt1"), moosefs.MooseFs(own / "moosefs")]
         else:
             kind = "replica" if peer == "gluster-replica" else "disperse"
-            found.append(gluster.Gluster(own / "gluster", kind))
-    return found
+            systems.append(gluster.Gluster(own / "gluster", kind))
+    return systems
 
 
 def fsbench(directory, options):
-    """Run it in a directory; give its rates."""
+    """Run fsbench in a directory, and return its rates."""
     words = [sys.executable, str(FSBENCH), str(directory), "--scale", str(options.scale)]
     if options.only:
         words += ["--only", ",".join(options.only)]
@@ -60,7 +60,7 @@ def fsbench(directory, options):
 
 
 def run_once(system, options):
-    """Run fsbench on one system, from each client at once, with probes around; the record."""
+    """Run fsbench on all clients of one system concurrently, and return the run's record."""
     own = options.state / "bench"
     try:
         directories = [system.start()]
@@ -83,7 +83,7 @@ def run_once(system, options):
 
 
 def run_rounds(systems, options):
-    """Run all rounds, interleaved; a system that fails is left out from then on, loudly."""
+    """Run all rounds interleaved; a system that fails is reported and then skipped."""
     records, failed = [], {}
     for index in range(options.rounds):
         turn = index % len(systems)
@@ -103,25 +103,25 @@ def run_rounds(systems, options):
 
 
 def runs_of(systems, records):
-    """Give the rates of every run by system, of those that ran."""
+    """Group the rates of the completed runs by system."""
     runs = {s.key: [r["rates"] for r in records if r["key"] == s.key] for s in systems}
     return {key: mine for key, mine in runs.items() if mine}
 
 
 def summary(systems, records):
-    """Write what the page on performance shows."""
+    """Return the results summary for the performance page."""
     labels = {s.key: s.label for s in systems}
     runs = runs_of(systems, records)
     rounds = max((len(mine) for mine in runs.values()), default=0)
-    said = (
+    caption = (
         f"{machine()} All systems with all their nodes on one disk; medians of {rounds} "
         "interleaved rounds.\n"
     )
-    return f"{said}\n{figures.rates_table(runs, labels)}"
+    return f"{caption}\n{figures.rates_table(runs, labels)}"
 
 
 def report(systems, records, failed, profiles):
-    """Write everything that is known of a comparison."""
+    """Return the full benchmark report as Markdown."""
     labels = {s.key: s.label for s in systems}
     runs = runs_of(systems, records)
     taken = sorted({records[0]["taken"], records[-1]["taken"]}) if records else ["never"]
@@ -153,7 +153,7 @@ def report(systems, records, failed, profiles):
         figures.probe_table(records, labels),
     ]
     if profiles:
-        parts += ["## What bounds the worst rows\n", *profiles]
+        parts += ["## Bottlenecks of the worst rows\n", *profiles]
     return "\n".join(parts)
 
 
@@ -175,12 +175,12 @@ def machine():
 
 
 def profiles_of(systems, records, options):
-    """Profile the rows farthest below their floors; one that cannot be watched says why."""
-    found = {
+    """Profile the rows farthest below their targets, and return the report sections."""
+    medians = {
         system.key: figures.medians([r["rates"] for r in records if r["key"] == system.key])
         for system in systems
     }
-    rows = figures.worst(found, options.profiles)
+    rows = figures.worst(medians, options.profiles)
     sections = []
     cluster = systems[0]
     try:
@@ -208,22 +208,22 @@ def parse():
     parser.add_argument("--mount", type=Path, default=Path("mnt"))
     parser.add_argument("--scale", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--only", default="", help="rows, by commas; those they need run too")
-    parser.add_argument("--clients", type=int, default=1, help="mounts that work at once")
+    parser.add_argument("--only", default="", help="comma-separated rows; prerequisites run too")
+    parser.add_argument("--clients", type=int, default=1, help="number of concurrent mounts")
     default = ",".join(p for p in PEERS if (moosefs if p == "moosefs" else gluster).installed())
     parser.add_argument("--peers", default=default, help=f"of {', '.join(PEERS)}")
     parser.add_argument("--profiles", type=int, default=3, help="worst rows to profile")
     parser.add_argument("--profile-scale", type=float, help="default: --scale, at most 0.5")
-    parser.add_argument("--runs", type=Path, help="tables of these raw runs; nothing is run")
+    parser.add_argument("--runs", type=Path, help="only format the results in this runs.json")
     parser.add_argument("--output", type=Path, default=TREE / "docs" / "performance.md")
     options = parser.parse_args()
     options.peers = [p for p in options.peers.split(",") if p]
     rows = [r for r in options.only.split(",") if r]
     options.only = figures.with_needs(rows) if rows else []
     options.profile_scale = options.profile_scale or min(options.scale, 0.5)
-    for name, known in ((rows, figures.ROWS), (options.peers, PEERS)):
-        if unknown := set(name) - set(known):
-            parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(known)}")
+    for name, valid in ((rows, figures.ROWS), (options.peers, PEERS)):
+        if unknown := set(name) - set(valid):
+            parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(valid)}")
     return options
 
 

@@ -1,4 +1,4 @@
-"""The same bytes by S3 and through the mount, in turns, on one cluster.
+"""Compares the throughput of the S3 gateway and a mount on the same cluster.
 
     python -m bench.s3 --state STATE --mount MOUNT [--rounds 48] [--scale 1]
 
@@ -40,14 +40,14 @@ SMALL_BYTES = 8192
 SMALL_EACH = 250
 AT_ONCE = 8
 ROUNDS = 48
-"""The ratio of one round is a tenth off on a shared machine, that of so many a seventieth."""
+"""Default number of rounds, which cuts a ratio's error from about 10 % to 1.4 %."""
 SMALL_EVERY = 4
-"""Small objects take longer, and are measured in one of so many rounds."""
+"""Small objects take longer, so they are measured only once in this many rounds."""
 
 
 @contextlib.contextmanager
 def gateway(state):
-    """Serve S3; give a client whose only use is to sign."""
+    """Start an S3 gateway, and yield a boto3 client for presigning URLs."""
     directory, admin = state / "gateway", state / "admin"
     if not directory.exists():
         token = run(*CFS, "node", "token", "--dir", admin, "--role", "gateway").strip()
@@ -75,7 +75,7 @@ def gateway(state):
 
 
 def request(connection, method, url, body=b""):
-    """Send one request in blocks, read its answer in blocks; give the length."""
+    """Stream one HTTP request and its response, and return the response length."""
     parts = urlsplit(url)
     connection.putrequest(method, f"{parts.path}?{parts.query}", skip_accept_encoding=True)
     if method == "PUT":
@@ -134,7 +134,7 @@ def timed(amount, function, *arguments):
 
 
 def at_once(function, *arguments):
-    """Run it in `AT_ONCE` processes that begin together, each with its part; time the work only."""
+    """Time a function in `AT_ONCE` concurrent processes, excluding their startup."""
     gate = multiprocessing.Barrier(AT_ONCE + 1)
 
     def work(number):
@@ -155,7 +155,7 @@ def at_once(function, *arguments):
 
 
 def large_round(url, directory, number):
-    """Give a rate for each row and side."""
+    """Measure large PUT and GET rates, through S3 and through the mount."""
     seeded = random.Random(number)
     large = LARGE_MIB * MIB
 
@@ -163,12 +163,12 @@ def large_round(url, directory, number):
         return [directory / name]
 
     def in_turn(*sides):
-        """Time both; each goes first in every other round, and meets what was left before."""
-        found = [0.0, 0.0]
+        """Time the S3 and mount variants, alternating which goes first in each round."""
+        pair = [0.0, 0.0]
         for side in (0, 1) if number % 2 else (1, 0):
             drop_caches()
-            found[side] = timed(large / 1e6, *sides[side])
-        return found
+            pair[side] = timed(large / 1e6, *sides[side])
+        return pair
 
     rates = {}
     body, other = (b"".join(seeded.randbytes(MIB) for _ in range(LARGE_MIB)) for _ in range(2))
@@ -183,7 +183,7 @@ def large_round(url, directory, number):
 
 
 def small_round(url, directory, number, scale):
-    """As `large_round`."""
+    """Measure small PUT and GET rates, through S3 and through the mount."""
     seeded = random.Random(f"small {number}")
     rates = {}
     count = max(1, int(SMALL_EACH * scale))
@@ -194,10 +194,10 @@ def small_round(url, directory, number, scale):
         return [[f"{number}-{kind}-{n}/{i}" for i in range(count)] for n in range(AT_ONCE)]
 
     def paths(kind):
-        found = [[directory / name for name in part] for part in names(kind)]
-        for part in found:
+        per_client = [[directory / name for name in part] for part in names(kind)]
+        for part in per_client:
             part[0].parent.mkdir(exist_ok=True)
-        return found
+        return per_client
 
     urls = [[url("put_object", name) for name in part] for part in names("object")]
     by_s3 = total / at_once(put, urls, bodies)
@@ -222,7 +222,7 @@ def main():
     parser.add_argument("--state", type=Path, default=Path(".state"))
     parser.add_argument("--mount", type=Path, default=Path("mnt"))
     parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument("--scale", type=float, default=1.0, help="of the number of small ones")
+    parser.add_argument("--scale", type=float, default=1.0, help="scales the small object count")
     options = parser.parse_args()
     cluster = Cfs(options.state, options.mount)
     try:

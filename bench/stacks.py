@@ -1,4 +1,4 @@
-"""Reading py-spy's raw stacks: which functions a process spent its samples in. Pure.
+"""Parses py-spy's raw stacks into sample counts per function.
 
 A raw line is `outermost;...;innermost count`. A function's self share is where it was innermost,
 its inclusive share where it was anywhere on the stack, counted once.
@@ -13,7 +13,7 @@ _FRAME = re.compile(r"^(?P<name>.*) \((?P<file>[^:()]*)(?::\d+)?\)$")
 
 
 def parse(text):
-    """Give (samples, self, inclusive) counters of functions; lines that are no stacks are left."""
+    """Return the total, self and inclusive sample counts, ignoring malformed lines."""
     total, own, inclusive = 0, Counter(), Counter()
     for line in text.splitlines():
         stack, _, count = line.rpartition(" ")
@@ -39,11 +39,11 @@ def frame_name(frame):
 
 
 def top(counter, total, count, keep=lambda _name: True):
-    """Give the `count` highest of those kept, as (share, name)."""
+    """Return the `count` most sampled functions that pass `keep`, as (share, name)."""
     kept = [(n / total, name) for name, n in counter.most_common() if keep(name)]
     return kept[:count] if total else []
 
 
 def is_ours(name):
-    """Tell a function of CFS, by its shortened frame; what merely starts a process is not told."""
+    """Return whether a frame belongs to CFS, excluding command-line startup code."""
     return "(cfs/" in name and "(cfs/cli/" not in name

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Install the Debian packages CFS needs, with `test` also what its tests use, with `guests` what
-# builds and boots the containers of tests/guests; silent when they are there. Uses sudo when not root.
+# Install the Debian packages that CFS needs. `test` adds the test tools, and `guests` the container
+# tools for tests/guests. Prints nothing if all are installed. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
@@ -8,7 +8,7 @@ packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
 
-# Of Prometheus the two programs alone: its package would start a service.
+# Extract only the two Prometheus programs, because installing the package would start a service.
 if [ "${1:-}" = test ] && ! command -v promtool >/dev/null && [ ! -x .venv/bin/promtool ]; then
   echo "fetching: prometheus"
   fetched=$(mktemp -d)

@@ -1,4 +1,4 @@
-"""Asks the root leader one thing, as whoever lives in a node directory."""
+"""Sends a single request to the root leader, using the identity in a node directory."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ _T = TypeVar("_T")
 
 ASK_S = 20.0
 _UNKNOWN = ("there is no command", " takes no ")
-"""What a root leader of any version says to a command or argument that came after it."""
+"""Error text with which a root leader of any release rejects a newer command or argument."""
 
 
 def label_of(path: str) -> str:
-    r"""Write a path as the cluster keeps it: bytes that are not UTF-8 as `\xff`."""
+    r"""Return a path as the cluster stores it, with non-UTF-8 bytes escaped as `\xff`."""
     return os.fsencode(path).decode(errors="backslashreplace")
 
 
 def ask_root(directory: Path, method: str, request: Any, *, timeout_s: float = ASK_S) -> Any:
-    """Connect, ask, give the reply. Raises the error tree."""
+    """Connect to the root leader, call one method and return the reply. Raises CfsError."""
     try:
         msgspec.msgpack.encode(request)
     except UnicodeEncodeError as error:
         raise Refused(
-            f"{error.object}: the cluster is asked in UTF-8, which this name is not; "
-            "name its directory, or rename it"
+            f"{error.object}: this name is not valid UTF-8, which cluster requests "
+            "require; specify its parent directory, or rename it"
         ) from None
-    # half a second of reading modules: a completion and a page of help do without
+    # These imports take half a second, and shell completion and --help do not need them.
     from cfs.cli import unanswered  # noqa: PLC0415
     from cfs.fs.node.process import Process  # noqa: PLC0415
     from cfs.net.tasks import open_tasks  # noqa: PLC0415
@@ -51,15 +51,17 @@ def ask_root(directory: Path, method: str, request: Any, *, timeout_s: float = A
             except Refused as error:
                 if method == "root.admin" and "may not call" in str(error):
                     raise Refused(
-                        f"{directory} belongs to the {process.member.role} {process.member.name}, "
-                        "who may not do this; name an administrator's directory with --dir"
+                        f"{directory} belongs to the {process.member.role} "
+                        f"{process.member.name}, which may not do this; specify an "
+                        "administrator's directory with --dir"
                     ) from error
                 raise
             except Malformed as error:
-                if method == "root.admin" and any(said in str(error) for said in _UNKNOWN):
+                if method == "root.admin" and any(fragment in str(error) for fragment in _UNKNOWN):
                     raise Refused(
-                        "the metadata node that leads runs older software, which cannot do this: "
-                        "upgrade the metadata nodes first (cfs status names them)"
+                        "the root leader runs older software that does not support "
+                        "this command: upgrade the metadata nodes first (cfs status "
+                        "lists them)"
                     ) from error
                 raise
             await process.view.settle()
@@ -72,16 +74,16 @@ def ask_root(directory: Path, method: str, request: Any, *, timeout_s: float = A
 def ask_admin(
     directory: Path, command: admin.Request[admin.A], *, timeout_s: float = ASK_S
 ) -> admin.A:
-    """Give a command to the root leader; give its answer."""
-    from cfs.core.api import admin  # noqa: PLC0415 - `cfs status` does without its 100 classes
+    """Send an administrative command to the root leader and return the typed reply."""
+    from cfs.core.api import admin  # noqa: PLC0415 - slow, and `cfs status` does not need it
 
     reply = ask_root(directory, "root.admin", admin.pack(command), timeout_s=timeout_s)
     return admin.unpack(command, reply)
 
 
 def run_once(main: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
-    """Run a trio program; ^C is one KeyboardInterrupt, in whatever nurseries it arrives."""
-    import trio  # noqa: PLC0415 - as above
+    """Run a trio program, and raise Ctrl-C as a plain KeyboardInterrupt instead of a group."""
+    import trio  # noqa: PLC0415 - slow import
 
     try:
         return trio.run(main, *arguments)
@@ -93,7 +95,7 @@ def run_once(main: Callable[..., Awaitable[_T]], *arguments: Any) -> _T:
 
 @contextmanager
 def until_interrupted() -> Iterator[None]:
-    """Let ^C be the end of a command that goes on until then."""
+    """Treat Ctrl-C as a successful exit, for commands that run until interrupted."""
     try:
         yield
     except KeyboardInterrupt:

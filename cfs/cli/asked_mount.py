@@ -1,4 +1,4 @@
-"""Gives a mount an order (`cfs.fs.gateway.fuse.orders`), whichever binding serves it."""
+"""Sends control requests (`cfs.fs.gateway.fuse.orders`) to a mount, with either FUSE binding."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from cfs.fs.gateway.fuse.orders import ATTRIBUTE, Order
 
 
 class AskedMount:
-    """A directory on a mount, open: orders are about it."""
+    """An open directory on a mount, through which control requests reach the mount daemon."""
 
     def __init__(self, directory: Path, descriptor: int) -> None:
         self.directory = directory
         self._descriptor = descriptor
 
     def flush(self) -> None:
-        """Have the kernel hand over every page that it would write back later."""
+        """Write the kernel's dirty pages to the mount daemon."""
         ctypes.CDLL(None).syncfs(self._descriptor)
 
     def sync(self) -> None:
-        """Make everything durable that was done through the mount. Raises Refused, OSError."""
-        from cfs.fs.gateway.fuse.kernel.controls import SYNC  # noqa: PLC0415 - it comes with a whole client
+        """Make all changes on the mount durable. Raises Refused, OSError."""
+        from cfs.fs.gateway.fuse.kernel.controls import SYNC  # noqa: PLC0415 - imports the client
 
         self.flush()
         try:
@@ -41,35 +41,35 @@ class AskedMount:
             self.ask(Order(sync=True))
 
     def ask(self, order: Order) -> dict[str, Any]:
-        """Give an order; give the answer. Raises Refused."""
-        from cfs.fs.gateway.fuse.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - as above
+        """Send a control request to the mount daemon and return the reply. Raises Refused."""
+        from cfs.fs.gateway.fuse.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - slow import
 
         body = msgspec.msgpack.encode(order)
         buffer = bytearray(pack(body))
         try:
             try:
                 fcntl.ioctl(self._descriptor, ORDER, buffer)
-                said = unpack(bytes(buffer))
+                encoded = unpack(bytes(buffer))
             except OSError as error:
                 if error.errno != errno.ENOTTY:
                     raise
                 os.setxattr(self._descriptor, ATTRIBUTE, body)
-                said = os.getxattr(self._descriptor, ATTRIBUTE)
+                encoded = os.getxattr(self._descriptor, ATTRIBUTE)
         except OSError as error:
             if error.errno in {errno.EOPNOTSUPP, errno.ENODATA}:
                 raise Refused(
                     f"{self.directory} is not on a mount of CFS; see 'cfs mount'"
                 ) from error
             raise Refused(f"{self.directory}: {error.strerror}") from error
-        answer: dict[str, Any] = msgspec.msgpack.decode(said)
-        if "error" in answer:
-            raise Refused(answer["error"])
-        return answer
+        reply: dict[str, Any] = msgspec.msgpack.decode(encoded)
+        if "error" in reply:
+            raise Refused(reply["error"])
+        return reply
 
 
 @contextmanager
 def asked_mount(directory: Path) -> Iterator[AskedMount]:
-    """Open a directory on a mount, to give orders there. Raises Refused."""
+    """Open a directory on a mount for control requests. Raises Refused."""
     try:
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     except OSError as error:

@@ -1,8 +1,8 @@
-"""Replaces the cluster's certificate authority, step by step, as the administrator in a directory.
+"""Rotates the cluster's certificate authority (CA) in three steps.
 
-Each step waits until every node renewed its certificate after the one before; the administrator's
-own is renewed with them, else it would be locked out by the last. A rotation that was interrupted
-is simply begun again: every authority before the newest is forgotten by the last step.
+Each step waits until every node has renewed its certificate after the previous step. The
+administrator's own certificate is renewed too, or the last step would lock it out. An interrupted
+rotation can simply be restarted, because the last step retires every CA except the newest.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.process import Process
 
 STEPS = (
-    (admin.AuthorityRotate(), "trusted", "a second authority is trusted"),
-    (admin.AuthoritySwitch(), "in force", "the second authority issues"),
-    (admin.AuthorityRetire(), "alone", "the first authority is forgotten"),
+    (admin.AuthorityRotate(), "trusted", "the new CA is trusted"),
+    (admin.AuthoritySwitch(), "in force", "the new CA issues certificates"),
+    (admin.AuthorityRetire(), "alone", "the old CA is retired"),
 )
 ASK_S = 20.0
 POLL_S = 0.5
 SETTLE_S = 5.0
-"""Nodes must have renewed before the first authority is forgotten; mounts that run have so long."""
+"""Time for running mounts to renew their certificates before the old CA is retired."""
 
 
 def rotate(directory: Path, *, wait_s: float) -> Iterator[tuple[str, int, str]]:
-    """Do the three steps; after each, give what the newest authority is, its version, and a line.
+    """Rotate the CA, yielding the event name, CA version and a description after each step.
 
-    Raises Refused (a node does not renew).
+    Raises Refused if a node does not renew its certificate.
     """
     logs.configure(LogSection(level="warning"))
     for command, event, meaning in STEPS:
@@ -43,13 +43,13 @@ def rotate(directory: Path, *, wait_s: float) -> Iterator[tuple[str, int, str]]:
 
 
 async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: float) -> int:
-    """Take a step as soon as it is allowed, and renew this identity after it."""
+    """Run one rotation step once the cluster allows it, then renew the caller's certificate."""
     process = Process(directory)
     async with trio.open_nursery() as nursery:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         nursery.start_soon(process.renew)
-        version = await _ask(process, command, trio.current_time() + wait_s)
+        version = await _call_until_accepted(process, command, trio.current_time() + wait_s)
         with trio.move_on_after(wait_s) as scope:
             while process.home.membership().authority < version:
                 await process.view.refresh()
@@ -60,7 +60,9 @@ async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: 
     return version
 
 
-async def _ask(process: Process, command: admin.Request[admin.Version], deadline: float) -> int:
+async def _call_until_accepted(
+    process: Process, command: admin.Request[admin.Version], deadline: float
+) -> int:
     while True:
         failure: CfsError
         try:

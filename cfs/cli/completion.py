@@ -1,13 +1,12 @@
-"""What a shell may complete and which commands there are, known without importing any.
+"""Shell completion and command listings, without importing the commands.
 
-Somebody waits for it, at every tabulator, and importing the commands takes a second. So their
-words lie in `completion.json`, which `make man` makes from the Typer tree as it makes the manual
-pages; a test compares them. For each command:
+Importing all commands takes a second, which is too slow for the Tab key. `make man` therefore
+generates `completion.json` from the Typer tree, and a test keeps it current. For each command:
 
-    help       its first line
-    options    names, help, whether it takes a value, may come again, is hidden
-    arguments  how many values each takes; -1: any number
-    commands   names of those below it
+    help       the first line of its help
+    options    names, help, and whether each takes a value, is repeatable, is hidden
+    arguments  how many values each takes; -1 for any number
+    commands   the names of its subcommands
 """
 
 from __future__ import annotations
@@ -21,24 +20,24 @@ from typer._completion_classes import completion_init
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 VARIABLE = "_CFS_COMPLETE"
-"""By it a shell asks how a line may go on."""
+"""The environment variable through which a shell requests completions."""
 HELP = ("-h", "--help")
 SETTINGS = {
-    "color": True,  # else what looks like a colour goes out of a name
+    "color": True,  # otherwise typer strips colour sequences from names
     "help_option_names": list(HELP),
 }
-"""Of every command."""
+"""The context settings shared by all commands."""
 FILE = Path(__file__).with_name("completion.json")
 
 
 def text_of(command: Any) -> str:
-    """Give the text of `completion.json`, a line for each command of the Typer tree."""
+    """Return the text of `completion.json`, with one line per command."""
     lines = (f"{json.dumps(name)}: {json.dumps(words)}" for name, words in _all(command, "cfs"))
     return "{\n" + ",\n".join(lines) + "\n}\n"
 
 
 def _all(command: Any, name: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    below = getattr(command, "commands", {})
+    children = getattr(command, "commands", {})
     options = [p for p in command.params if p.param_type_name == "option"]
     yield (
         name,
@@ -46,38 +45,38 @@ def _all(command: Any, name: str) -> Iterator[tuple[str, dict[str, Any]]]:
             "help": (command.help or "").strip().partition("\n")[0],
             "options": [[p.opts, p.help, not p.is_flag, p.multiple, p.hidden] for p in options],
             "arguments": [p.nargs for p in command.params if p.param_type_name == "argument"],
-            "commands": list(below),
+            "commands": list(children),
         },
     )
-    for word, inner in below.items():
+    for word, inner in children.items():
         yield from _all(inner, f"{name} {word}")
 
 
 def complete() -> None:
-    """Answer the shell, and end."""
+    """Print the completions that the shell requested, and exit."""
     completion_init()
-    _command("cfs", _known()).main(prog_name="cfs")
+    _command("cfs", _load_index()).main(prog_name="cfs")
 
 
 def listing(words: list[str]) -> TyperGroup | None:
-    """Give what lists the commands where `words` ask for no more, as 'cfs admin -h' does."""
+    """Return a lightweight command tree if `words` only request a group's help, else None."""
     names = [word for word in words if word not in HELP]
-    known = _known()
-    asked = known.get(" ".join(["cfs", *names]))
-    if asked is None or not asked["commands"]:
+    index = _load_index()
+    entry = index.get(" ".join(["cfs", *names]))
+    if entry is None or not entry["commands"]:
         return None
-    whole = _command("cfs", known)
-    assert isinstance(whole, TyperGroup)
-    return whole
+    root = _command("cfs", index)
+    assert isinstance(root, TyperGroup)
+    return root
 
 
-def _known() -> dict[str, Any]:
-    known: dict[str, Any] = json.loads(FILE.read_text())
-    return known
+def _load_index() -> dict[str, Any]:
+    index: dict[str, Any] = json.loads(FILE.read_text())
+    return index
 
 
-def _command(name: str, known: dict[str, Any]) -> TyperCommand | TyperGroup:
-    words = known[name]
+def _command(name: str, index: dict[str, Any]) -> TyperCommand | TyperGroup:
+    words = index[name]
     params = [
         *(
             TyperOption(
@@ -93,8 +92,10 @@ def _command(name: str, known: dict[str, Any]) -> TyperCommand | TyperGroup:
     own = name.rpartition(" ")[2]
     if not words["commands"]:
         return TyperCommand(own, params=params, help=words["help"])
-    below: dict[str, Any] = {word: _command(f"{name} {word}", known) for word in words["commands"]}
+    children: dict[str, Any] = {
+        word: _command(f"{name} {word}", index) for word in words["commands"]
+    }
     return TyperGroup(
-        name=own, params=params, help=words["help"], commands=below, no_args_is_help=True,
+        name=own, params=params, help=words["help"], commands=children, no_args_is_help=True,
         context_settings=SETTINGS,
     )  # fmt: skip

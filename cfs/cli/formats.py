@@ -1,4 +1,4 @@
-"""The list in `docs/design/formats.md`, made from what the modules declare that own formats."""
+"""Generates the list of stored formats in `docs/design/formats.md` from the source."""
 
 from __future__ import annotations
 
@@ -18,38 +18,40 @@ _BEGIN, _END = "<!-- `make man` writes this list -->\n", "<!-- to here -->\n"
 
 
 class Owned(NamedTuple):
-    """A format, and the module whose docstring has its bytes."""
+    """A stored format, and the module that documents its byte layout."""
 
     module: str
     format: Format
 
 
 def formats() -> list[Owned]:
-    """Give every format, by module."""
-    found = []
+    """Return every declared stored format, sorted by module."""
+    declared = []
     for path in sorted(_ROOT.rglob("*.py")):
         if names := _OWNED.findall(path.read_text()):
             module = ".".join(("cfs", *path.relative_to(_ROOT).with_suffix("").parts))
             owner = importlib.import_module(module)
-            found += [Owned(module, getattr(owner, name)) for name in names]
-    return found
+            declared += [Owned(module, getattr(owner, name)) for name in names]
+    return declared
 
 
 def table() -> str:
-    """Give the list, by what follows where a later one is met."""
-    alike: dict[str, list[str]] = {}
+    """Return the Markdown list of formats, grouped by how an unknown version is handled."""
+    by_handling: dict[str, list[str]] = {}
     for module, format_ in formats():
-        said = [format_.name, f"`{module.removeprefix('cfs.')}`"]
+        parts = [format_.name, f"`{module.removeprefix('cfs.')}`"]
         if format_.levels:
-            said.insert(1, str(format_.version))
+            parts.insert(1, str(format_.version))
         if format_.levels and format_.levels[-1] > levels.OLDEST:
-            said.insert(2, f"(level {format_.levels[-1]})")
-        alike.setdefault(format_.unknown, []).append(" ".join(said))
-    return "".join(f"* {'; '.join(which)} → {unknown}\n" for unknown, which in alike.items())
+            parts.insert(2, f"(level {format_.levels[-1]})")
+        by_handling.setdefault(format_.unknown, []).append(" ".join(parts))
+    return "".join(
+        f"* {'; '.join(entries)} → {unknown}\n" for unknown, entries in by_handling.items()
+    )
 
 
 def page(text: str) -> str:
-    """Give the page with today's list; what is written around it stays."""
+    """Return the formats page with its generated list updated."""
     before, _, rest = text.partition(_BEGIN)
     _, _, after = rest.partition(_END)
     return f"{before}{_BEGIN}\n{table()}\n{_END}{after}"

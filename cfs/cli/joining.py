@@ -1,7 +1,7 @@
-"""Lets a machine in with every role of its token, each in a directory of its own.
+"""Enrols a machine with every role in its join token, each in its own directory.
 
-`cfs node join --dir /var/lib/cfs` makes `/var/lib/cfs/ROLE`, where the systemd units look. What was
-done before an interruption is found there, and the same command goes on with the rest.
+`cfs node join --dir /var/lib/cfs` creates `/var/lib/cfs/ROLE`, where the systemd units expect it.
+After an interruption, the same command skips the roles that are already enrolled.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from cfs.fs.node.saved_text import read_secret, without_typography
 from cfs.net.token import Token
 
 PORTS = {Role.META: 7001, Role.STORAGE: 7101}
-"""Where a node serves when nobody says."""
+"""The default port of each node role."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Joining:
-    """What is said of a node or client that joins."""
+    """The options of a node or client that joins the cluster."""
 
     name: str
     host: str = ""
@@ -49,19 +49,19 @@ class Joining:
     log_file: str = ""
 
 
-def enrol(token: Token, directory: Path, wanted: Joining) -> Membership:
-    """Enrol and write the configuration. Raises ConfigurationError and what `join` raises.
+def enrol(token: Token, directory: Path, options: Joining) -> Membership:
+    """Enrol one role and write its configuration. Raises CfsError.
 
     An enrolment of the same name that was interrupted is finished.
     """
-    name, host, port = name_of(wanted.name), wanted.host, wanted.port
+    name, host, port = name_of(options.name), options.host, options.port
     port = port or PORTS.get(Role(token.role), 0)
     if host and port:
         host, port = host_of(host), port_of(port)
     home = NodeDirectory(directory)
     if (directory / FILE_NAME).exists() or not _is_member(home, token, name):
-        member = trio.run(_join, token, directory, name, host, port, wanted)
-        disks = wanted.disks
+        member = trio.run(_join, token, directory, name, host, port, options)
+        disks = options.disks
     else:
         member, disks = home.membership(), tuple(home.disks())
     write_configuration(
@@ -69,51 +69,57 @@ def enrol(token: Token, directory: Path, wanted: Joining) -> Membership:
         Configuration(
             node=NodeSection(
                 name=name, role=member.role, host=member.host, port=member.port,
-                domain=wanted.domain,
+                domain=options.domain,
             ),
             storage=StorageSection(disks=tuple(str(disk.absolute()) for disk in disks)),
-            log=LogSection(file=wanted.log_file),
+            log=LogSection(file=options.log_file),
         ),
     )  # fmt: skip
     return member
 
 
 async def _join(
-    token: Token, directory: Path, name: str, host: str, port: int, wanted: Joining
+    token: Token, directory: Path, name: str, host: str, port: int, options: Joining
 ) -> Membership:
     return await join(
-        token.encode(), directory, name=name, host=host, port=port, domain=wanted.domain,
-        disks=wanted.disks,
+        token.encode(), directory, name=name, host=host, port=port, domain=options.domain,
+        disks=options.disks,
     )  # fmt: skip
 
 
 def enrol_machine(
-    tokens: tuple[Token, ...], directory: Path, wanted: Joining, *, as_json: bool = False
+    tokens: tuple[Token, ...], directory: Path, options: Joining, *, as_json: bool = False
 ) -> None:
-    """Enrol every role in a directory below `directory`, and say so. Raises as `enrol` does."""
+    """Enrol each role in a subdirectory of `directory`, and report the results."""
     if NodeDirectory(directory).exists():
-        raise Refused(f"{directory} holds a node; name the directory above: each role gets its own")
-    wanted = replace(wanted, name=name_of(wanted.name))
+        raise Refused(
+            f"{directory} holds a node; specify its parent: each role gets a subdirectory"
+        )
+    options = replace(options, name=name_of(options.name))
     for token in tokens:
         home = NodeDirectory(directory / token.role)
-        own = _of_role(Role(token.role), wanted)
-        said = f"{token.role} {own.name} has joined before"
-        if not (home.path / FILE_NAME).exists() or not _is_member(home, token, own.name):
-            enrol(token, home.path, own)
-            said = f"joined as {token.role} {own.name}, in {typed(home.path)}"
-        about = {"name": own.name, "role": token.role, "directory": home.path}
-        report("joined", said, as_json=as_json, **about)
+        role_options = _options_for_role(Role(token.role), options)
+        message = f"{token.role} {role_options.name} has already joined"
+        if not (home.path / FILE_NAME).exists() or not _is_member(home, token, role_options.name):
+            enrol(token, home.path, role_options)
+            message = f"joined as {token.role} {role_options.name}, in {typed(home.path)}"
+        about = {"name": role_options.name, "role": token.role, "directory": home.path}
+        report("joined", message, as_json=as_json, **about)
 
 
 def storage_shortage(homes: Iterable[Path]) -> str:
-    """Explain why the cluster that these directories have joined takes no data yet, if so."""
+    """Return a warning if the cluster has too few storage nodes to store data, else ""."""
     try:
-        maps = [known for home in homes if (known := NodeDirectory(home).load_map()) is not None]
+        maps = [
+            cluster_map
+            for home in homes
+            if (cluster_map := NodeDirectory(home).load_map()) is not None
+        ]
     except (OSError, CfsError):
         return ""  # only a hint: the join has succeeded
     if not maps:
         return ""
-    newest = max(maps, key=lambda known: known.epoch)
+    newest = max(maps, key=lambda cluster_map: cluster_map.epoch)
     count = len({node.domain for node in newest.nodes if node.role == Role.STORAGE})
     profile = newest.profile
     if count > profile.parity:
@@ -125,22 +131,22 @@ def storage_shortage(homes: Iterable[Path]) -> str:
     )
 
 
-def _of_role(role: Role, wanted: Joining) -> Joining:
-    """Give what is said of one role: names differ, a machine is one failure domain."""
+def _options_for_role(role: Role, options: Joining) -> Joining:
+    """Derive one role's join options: its own name and port, the machine's failure domain."""
     serves = role in PORTS
-    port = wanted.port + PORTS[role] - PORTS[Role.META] if serves and wanted.port else 0
-    log = Path(wanted.log_file)
-    if log.is_absolute():  # else it lies in each role's directory
+    port = options.port + PORTS[role] - PORTS[Role.META] if serves and options.port else 0
+    log = Path(options.log_file)
+    if log.is_absolute():  # a relative path is already inside each role's directory
         log = log.with_name(f"{role}-{log.name}")
     return Joining(
-        name={Role.META: wanted.name, Role.STORAGE: f"{wanted.name}-disk"}.get(
-            role, f"{wanted.name}-{role}"
+        name={Role.META: options.name, Role.STORAGE: f"{options.name}-disk"}.get(
+            role, f"{options.name}-{role}"
         ),
-        host=wanted.host if serves else "",
+        host=options.host if serves else "",
         port=port,
-        domain=(wanted.domain or wanted.name) if serves else "",
-        disks=wanted.disks if role == Role.STORAGE else (),
-        log_file=str(log) if wanted.log_file else "",
+        domain=(options.domain or options.name) if serves else "",
+        disks=options.disks if role == Role.STORAGE else (),
+        log_file=str(log) if options.log_file else "",
     )
 
 
@@ -152,13 +158,13 @@ def _is_member(home: NodeDirectory, token: Token, name: str) -> bool:
 
 
 def read_token(text: str, file: Path | None) -> str:
-    """Give the token's text, from the command line or a file. Raises ConfigurationError.
+    """Return the join token from the command line or a file. Raises ConfigurationError.
 
     `-` is standard input. A terminal gives one line; anything else is read to its end.
     """
     if bool(text) == (file is not None):
         raise ConfigurationError(
-            "name the token with --token-file (- for standard input) or --token"
+            "exactly one token is required: use --token-file (- for standard input) or --token"
         )
     if text and text != "-":
         return without_typography(text)
@@ -173,5 +179,5 @@ def read_token(text: str, file: Path | None) -> str:
 def _decoded(data: bytes, source: str) -> str:
     text = read_secret(data)
     if not text.isascii():
-        raise CfsError(f"{source} holds no token; make one with 'cfs node token'")
+        raise CfsError(f"{source} holds no token; create one with 'cfs node token'")
     return text

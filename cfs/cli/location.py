@@ -1,23 +1,22 @@
-"""Which cluster a command is about: it finds the directory of an identity where that is obvious.
+"""Finds the identity directory, and so the cluster, that a command should use.
 
-In this order, and the first place that says anything decides:
+The first of these sources that applies is used:
 
-1. the option `--dir` (or `--state`, the same);
+1. the option `--dir` (or its alias `--state`);
 2. the variable `CFS_DIR`;
-3. the mount that the given path lies on, or the one where the command is typed: its client tells
-   the cluster, whose administrator is looked for beside the client, then in the machine's places;
-4. what `cfs up` made here: `.state`, or what it remembered for this directory and those above;
-5. the machine's places: `/etc/cfs`, `/var/lib/cfs`.
+3. the mount that contains the given path or the working directory. Its client identifies the
+   cluster, whose administrator is searched for next to the client, then in the system directories;
+4. the state of `cfs up`: `.state`, or the one recorded for this directory or an ancestor;
+5. the system directories `/etc/cfs` and `/var/lib/cfs`.
 
-Each place is an identity's own directory, or one that holds such: `/var/lib/cfs` with `admin` and
-`meta` in it. With `--verbose` before the command, `cfs` says which was taken and why. When there is
-none, the error names all places that were looked at. Directories that the caller cannot read are
-skipped. So are the clusters whose ids are in `CFS_EXCLUDE_CLUSTERS`: only 1. and 2. reach those.
+Each location is an identity directory, or contains some, as `/var/lib/cfs` contains `admin` and
+`meta`. `cfs --verbose` prints the choice and the reason. If nothing is found, the error lists every
+location searched. Unreadable directories are skipped. So are the clusters whose ids are in
+`CFS_EXCLUDE_CLUSTERS`, which only 1. and 2. can select.
 
-A command has all of it by the type of its parameter: `directory: Administrator`, `Anybody`,
-`Client`; `= ADMIN` where Python callers may leave it out. `MadeHere` is a
-state of `cfs up`. `Beside` is for commands that know the
-cluster by their path.
+A command gets this behaviour from the type of its parameter: `Administrator`, `Anybody` or
+`Client`, with `= ADMIN` if Python callers may omit it. `MadeHere` is the state directory of `cfs
+up`. `Beside` is for commands whose path argument identifies the cluster.
 """
 
 from __future__ import annotations
@@ -44,16 +43,16 @@ VARIABLE = "CFS_DIR"
 EXCLUDE_VARIABLE = "CFS_EXCLUDE_CLUSTERS"
 STATE = Path(".state")
 ADMIN = STATE / "admin"
-"""What is used where Python code calls a command without a directory."""
+"""The default administrator's directory when Python code calls a command directly."""
 MACHINE = (Path("/etc/cfs"), Path("/var/lib/cfs"))
 MOUNTS = Path("/proc/self/mountinfo")
 KINDS = ("cfs", "fuse.cfs")
-FOUND = "found by itself, see cfs(1)"
-_NAMING = ("path", "tree")
-"""Parameters of commands that may be paths on a mount of the cluster that is meant."""
+FOUND = "found automatically, see cfs(1)"
+_PATH_PARAMETERS = ("path", "tree")
+"""Command parameters whose path may identify the cluster through its mount."""
 
-_INSTEAD = ("on", "nodes")
-"""Parameters of commands that, given, need no cluster's directory."""
+_STANDALONE_PARAMETERS = ("on", "nodes")
+"""Command parameters that make an identity directory unnecessary."""
 
 ADMINISTRATORS = (Role.ADMIN,)
 EVERYBODY = (Role.ADMIN, Role.CLIENT, Role.READER, Role.META, Role.STORAGE, Role.GATEWAY)
@@ -62,7 +61,7 @@ CLIENTS = (Role.CLIENT, Role.READER)
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A directory and who lives in it."""
+    """An identity directory and the cluster member that it belongs to."""
 
     directory: Path
     member: Membership
@@ -75,56 +74,59 @@ class Mount:
     point: Path
     device: str
     inside: Path
-    """The path in CFS that it shows."""
+    """The CFS path that appears at the mount point."""
 
 
 def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, str]:
-    """Give the directory of an identity with the first of `roles`, and why that one.
+    """Return an identity directory with the first available of `roles`, and the reason.
 
-    `given`: paths that the command is about. Raises ConfigurationError.
+    `given` holds the command's path arguments. Raises ConfigurationError.
     """
-    looked: list[str] = []
+    searched: list[str] = []
     member = False
-    for cluster, places, why in _places(given):
+    for cluster, places, reason in _search_steps(given):
         for place in places:
-            found = [i for i in identities(place) if cluster in (b"", i.member.cluster_id)]
-            if why != VARIABLE and (allowed := [i for i in found if not _excluded(i)]) != found:
-                looked.append(f"{place} (except the clusters in {EXCLUDE_VARIABLE})")
-                found = allowed
-            chosen = _chosen(found, roles, place)
+            candidates = [i for i in identities(place) if cluster in (b"", i.member.cluster_id)]
+            if (
+                reason != VARIABLE
+                and (allowed := [i for i in candidates if not _excluded(i)]) != candidates
+            ):
+                searched.append(f"{place} (except the clusters in {EXCLUDE_VARIABLE})")
+                candidates = allowed
+            chosen = _select(candidates, roles, place)
             if chosen is not None:
-                return chosen, why
-            looked.append(f"{place} ({why})")
-            member = member or bool(found)
-        if cluster or why == VARIABLE:  # it was said which cluster: no other will do
+                return chosen, reason
+            searched.append(f"{place} ({reason})")
+            member = member or bool(candidates)
+        if cluster or reason == VARIABLE:  # a specific cluster was selected, so do not fall back
             break
-    who = "administrator" if Role.ADMIN in roles else "client"
-    may = "" if os.geteuid() == 0 else " that you may read (sudo?)"
-    cure = "make a cluster with 'cfs up'"
+    kind = "administrator" if Role.ADMIN in roles else "client"
+    hint = "" if os.geteuid() == 0 else " that you may read (sudo?)"
+    advice = "create a cluster with 'cfs up'"
     if member:
-        cure = (
+        advice = (
             f"join as one: 'cfs node token --role {roles[0]}' on an administrator's machine, "
             "'cfs node join' here"
         )
     raise ConfigurationError(
-        f"no {who}'s directory{may} is in {', '.join(dict.fromkeys(looked))}; "
-        f"name it with --dir or {VARIABLE}, or {cure}"
+        f"no {kind}'s directory{hint} is in {', '.join(dict.fromkeys(searched))}; "
+        f"specify it with --dir or {VARIABLE}, or {advice}"
     )
 
 
 def identities(place: Path) -> list[Identity]:
-    """List the identities in a directory: its own, those in it, and the administrators in these."""
-    found = []
+    """List the identities in a directory, its subdirectories and their `admin` directories."""
+    candidates = []
     for directory in (place, *_below(place, "*"), *_below(place, "*/admin")):
         with contextlib.suppress(CfsError, OSError):
-            found.append(Identity(directory, NodeDirectory(directory).membership()))
-    return found
+            candidates.append(Identity(directory, NodeDirectory(directory).membership()))
+    return candidates
 
 
 def client_in(place: Path) -> Path:
     """Return the client's directory that `place` is or contains, as `--dir` does for a mount."""
     inside = [] if (place / FILE_NAME).exists() else identities(place)
-    return _chosen(inside, CLIENTS, place) or place
+    return _select(inside, CLIENTS, place) or place
 
 
 def _refuse_excluded(default: Path) -> None:
@@ -141,7 +143,7 @@ def _excluded(identity: Identity) -> bool:
 
 
 def mount_of(path: Path) -> Mount | None:
-    """Find the mount of CFS that an absolute path lies on, without asking the mount anything."""
+    """Find the CFS mount that contains an absolute path, without accessing the mount."""
     above: Mount | None = None
     depth = 0
     for mount, is_ours in _mounts():
@@ -152,7 +154,7 @@ def mount_of(path: Path) -> Mount | None:
 
 
 def _mounts() -> Iterator[tuple[Mount, bool]]:
-    """Yield every mount of this machine, and whether it is of CFS; later ones cover earlier."""
+    """Yield each mount and whether it is a CFS mount; later mounts cover earlier ones."""
     for line in os.fsdecode(MOUNTS.read_bytes()).rstrip("\n").split("\n"):
         fields, _, rest = line.partition(" - ")
         device, root, point = (unescaped(field) for field in fields.split(" ")[2:5])
@@ -163,14 +165,15 @@ def _mounts() -> Iterator[tuple[Mount, bool]]:
 
 
 def unescaped(field: str) -> str:
-    """Read a field of mountinfo, where blanks and backslashes are octal: proc(5)."""
+    """Decode the octal escapes in a mountinfo field; see proc(5)."""
     return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
 
 
 def remember(state: Path) -> None:
-    """Keep for this user that `cfs up` made `state` when it was typed in the present directory."""
-    with contextlib.suppress(OSError, RuntimeError):  # a convenience: no home, no memory
-        memory = _memory()
+    """Record, per user, the state directory that `cfs up` used in this working directory."""
+    # optional: the user may have no home directory
+    with contextlib.suppress(OSError, RuntimeError):
+        memory = _records_directory()
         memory.mkdir(parents=True, exist_ok=True)
         for link in memory.iterdir():
             if not link.exists():
@@ -181,16 +184,16 @@ def remember(state: Path) -> None:
 
 
 def remembered() -> Iterator[Path]:
-    """Yield what `cfs up` made here, in the present directory and those above, nearest first."""
+    """Yield the `cfs up` states recorded for the working directory and its ancestors."""
     with contextlib.suppress(OSError, RuntimeError):
-        memory, here = _memory(), Path.cwd()
+        memory, here = _records_directory(), Path.cwd()
         for above in (here, *here.parents):
             with contextlib.suppress(OSError):
                 yield (memory / _key(above)).readlink()
 
 
-def _places(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield places to look at, and why; with a cluster's id where only that will do."""
+def _search_steps(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
+    """Yield the search steps as (required cluster id or empty, directories, reason)."""
     named = os.environ.get(VARIABLE)
     if named:
         yield b"", (Path(named),), VARIABLE
@@ -198,13 +201,13 @@ def _places(given: tuple[Path, ...]) -> Iterator[tuple[bytes, tuple[Path, ...], 
         here = (*(Path(os.path.realpath(path)) for path in given), Path.cwd())
         mount = next(filter(None, map(mount_of, here)), None)
         if mount is not None:
-            yield from _beside(mount)
-    yield b"", (STATE, *remembered()), "made by 'cfs up' here"
-    yield b"", MACHINE, "of this machine"
+            yield from _search_near_mount(mount)
+    yield b"", (STATE, *remembered()), "created by 'cfs up' here"
+    yield b"", MACHINE, "system directory"
 
 
-def _beside(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
-    """Yield the cluster of a mount and where its identities may be, if its client can be read."""
+def _search_near_mount(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
+    """Yield the search step for a mount's cluster, if its client directory is readable."""
     points = {other.point for other, _ in _mounts() if other.device == mount.device}
     for daemon in (daemon for point in points for daemon in daemons(point)):
         with contextlib.suppress(CfsError, OSError):
@@ -214,15 +217,17 @@ def _beside(mount: Mount) -> Iterator[tuple[bytes, tuple[Path, ...], str]]:
             return
 
 
-def _chosen(found: list[Identity], roles: tuple[str, ...], place: Path) -> Path | None:
-    """Choose by role; an identity's own directory before what lies in it."""
+def _select(candidates: list[Identity], roles: tuple[str, ...], place: Path) -> Path | None:
+    """Select an identity by role, preferring `place` itself to its subdirectories."""
     for role in roles:
-        of_role = [i.directory for i in found if i.member.role == role]
+        of_role = [i.directory for i in candidates if i.member.role == role]
         if place in of_role:
             return place
         if len(of_role) > 1 and roles != EVERYBODY:
             names = ", ".join(map(typed, of_role))
-            raise ConfigurationError(f"{place} holds several: {names}; say which with --dir")
+            raise ConfigurationError(
+                f"{place} holds several identities: {names}; choose with --dir"
+            )
         if of_role:
             return of_role[0]
     return None
@@ -235,7 +240,7 @@ def _below(place: Path, pattern: str) -> list[Path]:
         return []
 
 
-def _memory() -> Path:
+def _records_directory() -> Path:
     base = os.environ.get("XDG_STATE_HOME")
     return (Path(base) if base else Path.home() / ".local/state") / "cfs/up"
 
@@ -245,7 +250,7 @@ def _key(directory: Path) -> str:
 
 
 def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackParam, Path], Path]:
-    """Make what turns the option's value into a directory, given or not."""
+    """Return the typer callback that resolves --dir, searching if the option is omitted."""
 
     def directory_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
         if context.resilient_parsing:  # completion
@@ -255,30 +260,30 @@ def _finder(roles: tuple[str, ...]) -> Callable[[typer.Context, typer.CallbackPa
             if os.path.exists(value) and not os.access(value, os.R_OK):  # noqa: PTH110 - no EACCES
                 raise typer.BadParameter(f"{value} is not readable: use sudo, or name another")
             inside = [] if (value / FILE_NAME).exists() else identities(value)
-            return _chosen(inside, roles, value) or value
+            return _select(inside, roles, value) or value
         if context.params.get("foreground"):
             raise ConfigurationError(
-                "name the client's directory with --dir: others find this process by it"
+                "specify the client's directory with --dir: other commands find the daemon by it"
             )
-        if any(context.params.get(name) for name in _INSTEAD):
+        if any(context.params.get(name) for name in _STANDALONE_PARAMETERS):
             return Path(os.devnull) if any(map(_excluded, identities(value))) else value
-        given = [context.params.get(name) for name in _NAMING]
-        found, why = find(roles, tuple(Path(path) for path in given if path))
+        given = [context.params.get(name) for name in _PATH_PARAMETERS]
+        directory, reason = find(roles, tuple(Path(path) for path in given if path))
         if context.find_root().params.get("verbose"):
-            typer.echo(f"{typed(found)}: {why}", err=True)
-        return found
+            typer.echo(f"{typed(directory)}: {reason}", err=True)
+        return directory
 
     return directory_of
 
 
 def _state_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
-    """Give what `cfs up` made here where nothing is typed."""
+    """Resolve --state, defaulting to the state directory that `cfs up` used here."""
     source = context.get_parameter_source(str(option.name))
     if source is None or source.name == "COMMANDLINE":
         return value
-    found = next(filter(os.path.exists, (value, *remembered())), value)
-    _refuse_excluded(found)
-    return found
+    state = next(filter(os.path.exists, (value, *remembered())), value)
+    _refuse_excluded(state)
+    return state
 
 
 def _state_for_up(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
@@ -288,12 +293,12 @@ def _state_for_up(context: typer.Context, option: typer.CallbackParam, value: Pa
     return value
 
 
-def _option(who: str, roles: tuple[str, ...], **more: Any) -> Any:
+def _option(description: str, roles: tuple[str, ...], **more: Any) -> Any:
     # With `readable`, typer would refuse an unreadable default before the callback can replace it.
     return typer.Option(
         "--dir",
         "--state",
-        help=who,
+        help=description,
         callback=_finder(roles),
         show_default=FOUND,
         readable=False,
@@ -302,26 +307,32 @@ def _option(who: str, roles: tuple[str, ...], **more: Any) -> Any:
 
 
 Administrator = Annotated[Path, _option("The administrator's directory.", ADMINISTRATORS)]
-"""With `= ADMIN`, for Python code that leaves it out."""
+"""The --dir option for an administrator, for parameters with the default `ADMIN`."""
 OneAdministrator = Annotated[
     Path,
     _option("The administrator's directory.", ADMINISTRATORS, default_factory=lambda: ADMIN),
 ]
-"""The same for a parameter without a default."""
+"""The --dir option for an administrator, for parameters without a default."""
 Anybody = Annotated[Path, _option("Directory of any identity of the cluster.", EVERYBODY)]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")
 ]
 MadeHere = Annotated[
-    Path, typer.Option("--state", "--dir", help="What `cfs up` was given.", callback=_state_of)
+    Path,
+    typer.Option("--state", "--dir", help="The state directory of `cfs up`.", callback=_state_of),
 ]
-"""Of a whole cluster on this machine; with `= STATE`."""
+"""The --state option for an existing single-machine cluster; use with `= STATE`."""
 MakeHere = Annotated[
-    Path, typer.Option("--state", "--dir", help="Where everything is kept.", callback=_state_for_up)
+    Path,
+    typer.Option(
+        "--state", "--dir", help="Directory for all cluster data.", callback=_state_for_up
+    ),
 ]
-"""The state of `cfs up` itself; with `= STATE`."""
+"""The --state option of `cfs up`; use with `= STATE`."""
 Beside = Annotated[
     Path | None,
-    typer.Option("--dir", "--state", hidden=True, help="Not needed: the path says which cluster."),
+    typer.Option(
+        "--dir", "--state", hidden=True, help="Not needed: the path identifies the cluster."
+    ),
 ]
-"""For commands that know the cluster by their path."""
+"""A hidden --dir option for commands whose path argument identifies the cluster."""

@@ -1,12 +1,11 @@
-"""The `cfs` command: one Typer tree, one module a command.
+"""The entry point of `cfs`: builds the Typer command tree and maps errors to exit codes.
 
-Only the module of the command that was asked for is imported: all of them take a second of
-processor time, most of a short command's.
+Only the requested command's module is imported, because importing all of them takes a second of CPU
+time.
 
-Exit codes: 0 done; 1 refused by the file system or the cluster; 2 wrong usage or configuration;
-3 a process could not be started or stopped; 4 the cluster does not answer. A `CfsError` becomes one
-line that names the object, the fact and the next action, and so does what the system refuses; there
-are no tracebacks for them.
+Exit codes: 0 success; 1 refused by the file system or the cluster; 2 wrong usage or configuration;
+3 a process could not be started or stopped; 4 the cluster does not respond. A `CfsError` or
+`OSError` is printed as one line, without a traceback.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from cfs.cli.output.screen import guard
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
 
 EXIT_UNANSWERED = 4
-GARBAGE = 200_000, 20, 50
-"""When Python looks for cycles: what imports make stays, and looking takes a tenth of a start.
+GC_THRESHOLDS = 200_000, 20, 50
+"""Garbage collector thresholds, raised because collections cost a tenth of startup time.
 
-Processes that serve set their own.
+Long-running processes set their own.
 """
 GROUPS = (
     "cluster", "node", "serve", "debug", "key", "admin", "snapshot", "trash", "quota", "s3", "site",
 )  # fmt: skip
-"""Each a module with a tree of its own, `app`."""
+"""The command groups; each is a module with its own Typer `app`."""
 COMMANDS = {
     "undelete": "trash", "clone": "clone", "mount": "mount", "umount": "umount",
     "remount": "remount", "sync": "sync", "status": "status", "explain": "explain",
@@ -42,11 +41,11 @@ COMMANDS = {
     "failback": "site",
     "mount-helper": "mount_helper",
 }  # fmt: skip
-"""Each a function of that name, with `_` for `-`, and its module."""
+"""The module of each top-level command, whose function has the same name with `_` for `-`."""
 
 
 def tree(word: str = "") -> typer.Typer:
-    """Build the tree with the command `word` only; with all when there is no such command."""
+    """Build the command tree with only the command `word`, or all commands if it is unknown."""
     app = typer.Typer(
         name="cfs",
         help="A distributed POSIX file system: coherent, encrypted, erasure-coded.",
@@ -55,25 +54,25 @@ def tree(word: str = "") -> typer.Typer:
         context_settings=completion.SETTINGS,
     )
     app.callback()(_top)
-    one = word in COMMANDS or word in GROUPS
+    single = word in COMMANDS or word in GROUPS
     for name in GROUPS:
-        if name == word or not one:
+        if name == word or not single:
             app.add_typer(importlib.import_module(f"cfs.cli.commands.{name}").app, name=name)
-    if word == "node" or not one:
+    if word == "node" or not single:
         importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`
-    if word == "site" or not one:
+    if word == "site" or not single:
         importlib.import_module("cfs.cli.commands.site_replication")  # adds itself to `site`
     for name, module in COMMANDS.items():
-        if name == word or not one:
-            found = importlib.import_module(f"cfs.cli.commands.{module}")
-            app.command(name)(getattr(found, name.replace("-", "_")))
+        if name == word or not single:
+            loaded = importlib.import_module(f"cfs.cli.commands.{module}")
+            app.command(name)(getattr(loaded, name.replace("-", "_")))
     add_examples(app)
     return app
 
 
-def _say_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
+def _print_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
     if wanted:
-        from cfs.fs.node.version import VERSION  # noqa: PLC0415 - few ask
+        from cfs.fs.node.version import VERSION  # noqa: PLC0415 - slow import
 
         typer.echo(f"cfs {VERSION}")
         raise typer.Exit
@@ -82,18 +81,20 @@ def _say_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
 def _top(
     _version: Annotated[  # noqa: FBT002
         bool,
-        typer.Option("--version", callback=_say_version, is_eager=True, help="Say which this is."),
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Print the version."
+        ),
     ] = False,
-    verbose: Annotated[  # noqa: FBT002 - `cfs.cli.location` looks at it
-        bool, typer.Option("--verbose", "-v", help="Say which cluster is meant, and why that one.")
+    verbose: Annotated[  # noqa: FBT002 - read by `cfs.cli.location`
+        bool, typer.Option("--verbose", "-v", help="Print which cluster was selected, and why.")
     ] = False,
 ) -> None:
-    """Take what stands before a command; also keeps a tree of one command a tree."""
+    """Accept the global options, and keep Typer from collapsing a single-command tree."""
 
 
 def main() -> None:
     """Run the command line; see the module for exit codes."""
-    gc.set_threshold(*GARBAGE)
+    gc.set_threshold(*GC_THRESHOLDS)
     guard()
     as_json = for_programs()
     try:
@@ -101,7 +102,7 @@ def main() -> None:
             completion.complete()
         word = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
         app = completion.listing(sys.argv[1:]) or tree(word)
-        sys.exit(app(standalone_mode=not as_json))  # it shows wrong usage to people by itself
+        sys.exit(app(standalone_mode=not as_json))  # standalone mode prints usage errors as text
     except typer.TyperException as error:
         report_failure(error.format_message(), error.exit_code, as_json=as_json)
         sys.exit(error.exit_code)
@@ -114,11 +115,11 @@ def main() -> None:
         report_failure(cause, exit_code_of(cause), as_json=as_json)
         sys.exit(exit_code_of(cause))
     finally:
-        gc.freeze()  # else Python looks once more through all of it, for a fifth of the whole time
+        gc.freeze()  # skips the collection at exit, which takes a fifth of the run time
 
 
 def exit_code_of(error: CfsError) -> int:
-    """Give how the command ends that fails so."""
+    """Return the exit code for an error."""
     unanswered = isinstance(error, DeadlineExceeded | Retryable)
     return EXIT_UNANSWERED if unanswered else error.exit_code
 

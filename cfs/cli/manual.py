@@ -1,7 +1,7 @@
-"""Manual pages and what shells complete, of the Typer tree: `python -m cfs.cli.manual DIRECTORY`.
+"""Generates man pages, completion data and reference pages: `python -m cfs.cli.manual DIR`.
 
-One page a command, `cfs-COMMAND.1`, and `cfs.1` for all. A test compares them with what is
-committed, so they cannot drift from the commands.
+Each command gets `cfs-COMMAND.1`, and `cfs.1` is the overview. A test compares the output with the
+committed files, so they cannot drift from the commands.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from cfs.fs.metrics.manual import page as metrics_page
 SECTION = "1"
 
 EXIT_CODES = (
-    ("0", "done"),
+    ("0", "success"),
     ("1", "refused by the file system or the cluster"),
     ("2", "wrong usage or configuration"),
     ("3", "a process could not be started or stopped"),
-    ("4", "the cluster does not answer"),
+    ("4", "the cluster does not respond"),
 )
 
 
-_WHICH = (
-    "A command finds the directory of its identity (an administrator's, a client's) by itself.",
-    "The first of these that says anything decides:",
+_CLUSTER_SELECTION = (
+    "A command finds its identity directory (an administrator's or a client's) automatically.",
+    "It uses the first of these that applies:",
     "the option --dir;",
     "the variable CFS_DIR;",
-    "the mount that the given path lies on, or the one where the command is typed;",
-    "what 'cfs up' made in the present directory or one above;",
+    "the mount that contains the given path or the working directory;",
+    "the cluster that 'cfs up' created in the working directory or an ancestor;",
     "/etc/cfs, then /var/lib/cfs.",
     "",
     "Each may be an identity's own directory or one that holds several, as /var/lib/cfs does.",
-    "--state is another word for --dir.",
+    "--state is an alias of --dir.",
     "",
     "Directories that you cannot read are skipped. So are the clusters listed in the variable",
     "CFS_EXCLUDE_CLUSTERS (cluster_id of 'cfs status --json', separated by commas): name those",
@@ -49,31 +49,31 @@ _WHICH = (
 )
 _VALUES = (
     "Sizes, rates and counts are written 800K, 10G, 1.5 TiB, 100000; K is 1024.",
-    "Times are written 90s, 30m, 12h, 7d, 2w, 1h30m. Shares are written 0.8 or 80%.",
-    'cfs.toml takes them as texts, too: cache_bytes = "256M".',
+    "Durations are written 90s, 30m, 12h, 7d, 2w, 1h30m. Fractions are written 0.8 or 80%.",
+    'cfs.toml accepts the same forms as strings: cache_bytes = "256M".',
     "",
-    "Names are shown as they are. What would steer a terminal is shown as \\x1b or \\n,",
+    ("Names are printed verbatim, except that control characters are escaped as \\x1b or \\n, and"),
     "a byte that is not UTF-8 as \\xff; --json gives exact names.",
 )
-_PROGRAMS = (
-    "With --json a command that shows something answers with one JSON value,",
-    "a command that does something with events: objects, one a line,",
-    "whose field event says what was done.",
-    "A failure is an object, the last line of standard error,",
-    "with the fields error, a text, and exit_code.",
-    "Fields that are there stay; new ones may come.",
+_JSON_OUTPUT = (
+    "With --json, a query prints one JSON value.",
+    "A command that makes changes prints events, one JSON object per line,",
+    "whose field 'event' names the action.",
+    "A failure is printed as an object on the last line of standard error,",
+    "with the fields 'error' (the message) and 'exit_code'.",
+    "Existing fields are stable; later releases may add new ones.",
 )
 
 
 def pages() -> dict[str, str]:
-    """Give every page: file name to roff text."""
+    """Return the roff source of every generated man page, by file name."""
     root: Any = typer.main.get_command(tree())
-    made: dict[str, str] = {}
+    sources: dict[str, str] = {}
     commands = list(_walk(root, "cfs"))
     for name, command in commands:
-        made[f"{name.replace(' ', '-')}.{SECTION}"] = _page(name, command)
-    made[f"cfs.{SECTION}"] = _overview(root, commands)
-    return made
+        sources[f"{name.replace(' ', '-')}.{SECTION}"] = _page(name, command)
+    sources[f"cfs.{SECTION}"] = _overview(root, commands)
+    return sources
 
 
 def _walk(command: Any, name: str) -> Any:
@@ -93,10 +93,13 @@ def _overview(root: Any, commands: list[tuple[str, Any]]) -> str:
         lines += [".TP", f".BR {_escape(page)} (1)", _escape(_first(command.help or ""))]
     lines += [".SH OPTIONS", ".TP", ".B \\-\\-install\\-completion"]
     lines += ["Install completion for the current shell."]
-    lines += [".TP", ".B \\-\\-verbose", "Say which cluster is meant, and why that one."]
-    lines += [".SH WHICH CLUSTER", *(_escape(line) if line else ".PP" for line in _WHICH)]
+    lines += [".TP", ".B \\-\\-verbose", "Print which cluster was selected, and why."]
+    lines += [
+        ".SH CLUSTER SELECTION",
+        *(_escape(line) if line else ".PP" for line in _CLUSTER_SELECTION),
+    ]
     lines += [".SH VALUES", *(_escape(line) if line else ".PP" for line in _VALUES)]
-    lines += [".SH FOR PROGRAMS", *map(_escape, _PROGRAMS)]
+    lines += [".SH JSON OUTPUT", *map(_escape, _JSON_OUTPUT)]
     return _tail(lines)
 
 

@@ -1,4 +1,4 @@
-"""The option `--metrics`, the same for every process that runs for long."""
+"""The `--metrics` option, shared by all long-running processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.fs.node.quantity import address_of
 
 
 def _checked(text: str) -> str:
-    """Refuse what is no address before anything is started. Raises ConfigurationError."""
+    """Validate the listen address before anything starts. Raises ConfigurationError."""
     if text:
         address_of(text)
     return text
@@ -20,6 +20,6 @@ Metrics = Annotated[
     str,
     typer.Option(
         "--metrics", callback=_checked,
-        help="Answer /metrics and /health at HOST:PORT; else as cfs.toml says.",
+        help="Serve /metrics and /health at HOST:PORT. Default: from cfs.toml.",
     ),
 ]  # fmt: skip

@@ -20,13 +20,13 @@ from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
 from cfs.fs.node.quantity import ConfigurationError, seconds_of
 
 VARIABLE = "CFS_MOUNT_OPTIONS"
-"""Holds `Startup` in the spelling of fstab."""
+"""The environment variable that passes `Startup` options, in fstab syntax."""
 WAIT_S = 60
-"""Below the 90 s that systemd allows a line of fstab."""
+"""Default wait for the cluster: less than systemd's 90 s timeout for fstab mounts."""
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
-    """What a mount shows and allows."""
+    """The mount options that determine the visible tree and the permitted operations."""
 
     read_only: bool = False
     root_squash: bool = False
@@ -37,7 +37,7 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     exclusive: bool = False
 
     def words(self) -> list[str]:
-        """Give it as options of `cfs mount`."""
+        """Return these options as arguments for `cfs mount`."""
         words = ["--read-only"] if self.read_only else []
         words += ["--root-squash"] if self.root_squash else []
         words += ["--noatime"] if self.noatime else []
@@ -51,18 +51,18 @@ class Startup(msgspec.Struct, frozen=True, kw_only=True):
     """The options that the daemon needs only to establish the mount."""
 
     wait_s: int = WAIT_S
-    """How long to wait for a cluster that does not answer yet."""
+    """How long to wait for the cluster to come up."""
     seal: bool = False
     """Make the directory below the mount immutable: see `cfs.fs.gateway.fuse.seal`."""
     noexec: bool = False
     nosymfollow: bool = False
 
     def kernel_flags(self) -> frozenset[str]:
-        """Return the options that the kernel enforces by itself."""
+        """Return the mount options that the kernel enforces."""
         return frozenset(name for name in KERNEL_FLAGS if getattr(self, name))
 
     def encode(self) -> str:
-        """Return the value of `VARIABLE`."""
+        """Encode these options for the environment variable `CFS_MOUNT_OPTIONS`."""
         sealed = ["seal"] if self.seal else []
         return ",".join([f"wait={self.wait_s}", *sealed, *sorted(self.kernel_flags())])
 
@@ -90,8 +90,8 @@ _SWITCHES: dict[str, tuple[str, bool]] = {
     "seal": ("seal", True), "noseal": ("seal", False),
     "exclusive": ("exclusive", True), "remount": ("remount", True),
 }  # fmt: skip
-"""Options without a value: the field that each sets, and to what."""
-_ALWAYS_IN_FORCE = {
+"""The field and value that each flag-style mount option sets."""
+_ALWAYS_APPLIED = {
     "defaults", "async", "diratime", "nostrictatime", "nolazytime", "nomand", "noiversion", "loud",
     "default_permissions",
 }  # fmt: skip
@@ -167,7 +167,7 @@ def _apply(option: str, values: dict[str, Any]) -> bool:
             raise ConfigurationError(f"the mount option {name} needs a value; write {name}=VALUE")
         values.update({"wait_s": parse_wait(value)} if name == "wait" else {name: value})
     else:
-        return option in _ALWAYS_IN_FORCE or bool(_FOR_MOUNT_ITSELF.fullmatch(option))
+        return option in _ALWAYS_APPLIED or bool(_FOR_MOUNT_ITSELF.fullmatch(option))
     return True
 
 

@@ -1,4 +1,4 @@
-"""How root touches the files of a node that a lesser user serves.
+"""Safe access by root to the files of a node that runs as an unprivileged user.
 
 That user can rewrite everything in the node's directory and disks, and can replace any name there
 by a link at any moment. So root does one of two things: it takes on the user's identity
@@ -29,14 +29,14 @@ class Pinned:
     """A file or directory held by an O_PATH descriptor, whatever happens to its name."""
 
     path: Path
-    """Without links."""
+    """The absolute path, with symbolic links resolved."""
     descriptor: int
     status: os.stat_result
     parent: Pinned | None
 
     @property
     def placed_by_root(self) -> bool:
-        """Tell whether only root can have put this file at its path."""
+        """Whether only root can have put this file at its path."""
         parent = self.parent
         if parent is None or parent.controlled_by_root:
             return True
@@ -46,17 +46,17 @@ class Pinned:
 
     @property
     def controlled_by_root(self) -> bool:
-        """Tell whether only root can have put it there, and only root can change its contents."""
+        """Whether only root can have placed this file and can change its contents."""
         shared = self.status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
         return self.status.st_uid == 0 and not shared and self.placed_by_root
 
     @property
     def handle(self) -> Path:
-        """Return a path that leads to this very file."""
+        """A /proc path that refers to the pinned file even after a rename."""
         return Path(f"/proc/self/fd/{self.descriptor}")
 
     def chown(self, uid: int, gid: int) -> None:
-        """Change the owner of this very file."""
+        """Change the owner of the pinned file."""
         if _libc.fchownat(self.descriptor, b"", uid, gid, _AT_EMPTY_PATH):
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), str(self.path))

@@ -1,4 +1,4 @@
-"""Places for backups as people name them: a directory, or `s3://BUCKET/PREFIX`."""
+"""Opens the backup destination named on the command line: a directory or an S3 URL."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from cfs.fs.node.configuration import ConfigurationError, S3Section
 from cfs.fs.node.saved_text import read_secret
 
 _FOREIGN = re.compile(r"[A-Za-z][\w.+-]*:")
-"""What begins an address, or a place on another machine."""
+"""Matches a URL scheme or a `host:` prefix."""
 
 Endpoint = Annotated[
-    str, typer.Option("--s3-endpoint", help="Address of the S3 service; else that of AWS.")
+    str, typer.Option("--s3-endpoint", help="URL of the S3 service. Default: AWS.")
 ]
 Region = Annotated[str, typer.Option("--s3-region", help="Region of the bucket.")]
 Credentials = Annotated[
     Path | None,
-    typer.Option("--s3-credentials", help="As ~/.aws/credentials, which is taken otherwise."),
+    typer.Option("--s3-credentials", help="AWS credentials file. Default: ~/.aws/credentials."),
 ]
 
 
@@ -33,9 +33,9 @@ def open_place(
     place: str, endpoint: str = "", region: str = "", credentials: Path | None = None,
     section: S3Section | None = None,
 ) -> Objects:  # fmt: skip
-    """Open a place; what is not given comes from the configuration's `[s3]`.
+    """Open a backup destination, taking omitted options from the `[s3]` configuration.
 
-    Of the environment only an endpoint counts, where neither names one.
+    The environment only supplies the endpoint, and only if neither of those sets one.
     """
     if not place.startswith("s3://"):
         if _FOREIGN.match(place) and not Path(place).exists():
@@ -46,40 +46,42 @@ def open_place(
         return Directory(Path(place))
     from cfs.fs.backup.s3 import Account, Bucket  # noqa: PLC0415 - 5 MB that few commands need
 
-    known = section or S3Section()
+    configured = section or S3Section()
     bucket, _, prefix = place.removeprefix("s3://").partition("/")
     if not bucket:
         raise ConfigurationError(f"{place} names no bucket; write s3://BUCKET/PREFIX")
-    file = credentials or Path(known.credentials or "~/.aws/credentials").expanduser()
+    file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()
     read = _credentials(file)
     account = Account(
-        endpoint=endpoint or known.endpoint or _endpoint_around(), region=region or known.region,
-        key_id=read["aws_access_key_id"], secret=read["aws_secret_access_key"],
+        endpoint=endpoint or configured.endpoint or _endpoint_from_environment(),
+        region=region or configured.region,
+        key_id=read["aws_access_key_id"],
+        secret=read["aws_secret_access_key"],
         token=read.get("aws_session_token", ""),
-    )  # fmt: skip
+    )
     return Bucket(bucket, prefix.strip("/"), account)
 
 
-def _endpoint_around() -> str:
-    """Give the endpoint that the environment names, as other tools take it, and say so."""
+def _endpoint_from_environment() -> str:
+    """Return the S3 endpoint from the standard AWS variables, and print a notice if set."""
     for variable in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"):
-        if found := os.environ.get(variable):
-            typer.echo(f"the S3 service is {found}, as {variable} says", err=True)
-            return found
+        if endpoint := os.environ.get(variable):
+            typer.echo(f"the S3 service is {endpoint}, set by {variable}", err=True)
+            return endpoint
     return ""
 
 
 def _credentials(file: Path) -> dict[str, str]:
     parser = ConfigParser(interpolation=None, default_section="")
-    wanted = (
+    message = (
         f"{file} holds no credentials: it needs a section [default] with aws_access_key_id and "
         "aws_secret_access_key; name another with --s3-credentials"
     )
     try:
         parser.read_string(read_secret(file.read_bytes()))
-        found = dict(parser["default"])
+        values = dict(parser["default"])
     except (OSError, KeyError, ParseError):
-        raise ConfigurationError(wanted) from None  # its text may be in the error
-    if not {"aws_access_key_id", "aws_secret_access_key"} <= set(found):
-        raise ConfigurationError(wanted)
-    return found
+        raise ConfigurationError(message) from None  # the original error may quote the secret
+    if not {"aws_access_key_id", "aws_secret_access_key"} <= set(values):
+        raise ConfigurationError(message)
+    return values

@@ -1,4 +1,4 @@
-"""Directories that are created anew in the place of removed ones, with their former attributes.
+"""Recreates deleted directories with their former attributes.
 
 Root does this inside directories that users control. So every step starts from an open directory
 and follows no symbolic link.
@@ -26,20 +26,20 @@ def open_directory(name: str | Path, parent: int | None = None) -> int:
 
 
 def copy_attributes(former: Path, directory: int) -> None:
-    """Give an open directory the owner, extended attributes, ACLs, times and mode of another.
+    """Copy the owner, extended attributes, ACLs, times and mode to an open directory.
 
     The permission bits come last, so a directory that was closed stays closed until all else is in
     place. An ordinary user's directory stays the user's, and is closed to a group it did not have.
     """
-    was = former.lstat()
-    mode = stat.S_IMODE(was.st_mode)
+    original = former.lstat()
+    mode = stat.S_IMODE(original.st_mode)
     attributes = {name: os.getxattr(former, name) for name in os.listxattr(former)}
     acl = attributes.pop(ACCESS_ACL, None)
-    for owner in ((was.st_uid, -1), (-1, was.st_gid)):
+    for owner in ((original.st_uid, -1), (-1, original.st_gid)):
         with _if_permitted():
             os.chown(directory, *owner)
     now = os.fstat(directory)
-    if now.st_gid != was.st_gid:
+    if now.st_gid != original.st_gid:
         mode, acl = mode & ~(stat.S_IRWXG | stat.S_ISGID), None
     for inherited in set(os.listxattr(directory)) - set(attributes):
         with _if_permitted():
@@ -47,7 +47,7 @@ def copy_attributes(former: Path, directory: int) -> None:
     for name, value in attributes.items():
         with _if_permitted():
             os.setxattr(directory, name, value)
-    os.utime(directory, ns=(was.st_atime_ns, was.st_mtime_ns))
+    os.utime(directory, ns=(original.st_atime_ns, original.st_mtime_ns))
     if acl is None:
         os.chmod(directory, mode)
     else:  # setting the ACL sets the permission bits
@@ -56,21 +56,21 @@ def copy_attributes(former: Path, directory: int) -> None:
 
 
 def admits_more(directory: int | Path, former: Path) -> bool:
-    """Tell whether somebody may enter a directory who could not enter the former one."""
-    now, was = os.stat(directory), former.lstat()  # noqa: PTH116 - it may be a descriptor
+    """Return whether a directory admits any user that the former directory did not."""
+    now, original = os.stat(directory), former.lstat()  # noqa: PTH116 - it may be a descriptor
     acl = _acl(former)
-    if acl is None and was.st_mode & _SEARCH_BY_OTHERS == _SEARCH_BY_OTHERS:
+    if acl is None and original.st_mode & _SEARCH_BY_OTHERS == _SEARCH_BY_OTHERS:
         return False
-    if now.st_uid not in {0, was.st_uid}:
+    if now.st_uid not in {0, original.st_uid}:
         return True
     if not now.st_mode & _SEARCH_BY_OTHERS:
         return False
-    wider = now.st_mode & ~was.st_mode & _SEARCH_BY_OTHERS
-    return bool(wider) or now.st_gid != was.st_gid or _acl(directory) != acl
+    wider = now.st_mode & ~original.st_mode & _SEARCH_BY_OTHERS
+    return bool(wider) or now.st_gid != original.st_gid or _acl(directory) != acl
 
 
 def recreate_parents(place: Place, former: Path) -> None:
-    """Create the missing directories above a place like those above `former`, in a snapshot."""
+    """Recreate a path's missing parent directories from their versions in a snapshot."""
     missing = [
         (path, model)
         for path, model in zip(place.path.parents, former.parents, strict=False)
@@ -95,8 +95,8 @@ def create_directory(name: str, parent: int, mode: int) -> int:
     """Create a directory and open it. Raises FileExistsError, also if it was swapped meanwhile."""
     os.mkdir(name, mode, dir_fd=parent)
     directory = open_directory(name, parent)
-    found = os.fstat(directory)
-    if found.st_uid != os.geteuid() or found.st_size or found.st_mode & 0o777 & ~mode:
+    status = os.fstat(directory)
+    if status.st_uid != os.geteuid() or status.st_size or status.st_mode & 0o777 & ~mode:
         os.close(directory)
         raise FileExistsError(errno.EEXIST, "another directory has taken its place", name)
     return directory
@@ -108,7 +108,7 @@ def _acl(directory: int | Path) -> bytes | None:
 
 @contextlib.contextmanager
 def _if_permitted() -> Iterator[None]:
-    """Let an ordinary user go on without what only root may set."""
+    """Ignore PermissionError for non-root users, who cannot set every attribute."""
     try:
         yield
     except PermissionError:

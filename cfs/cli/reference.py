@@ -1,4 +1,4 @@
-"""The page `docs/configuration.md`, made from what `configuration` declares."""
+"""Generates `docs/configuration.md` from the configuration dataclasses."""
 
 from __future__ import annotations
 
@@ -15,40 +15,40 @@ from cfs.fs.node.configuration import Configuration
 _HEAD = """# Configuration
 
 Each node and client has a file `cfs.toml` in its directory. `cfs cluster init` and `cfs node join`
-write it; a process reads it when it starts. Keys that are not there have the value in parentheses.
-Sizes, rates and times may also be texts with a unit: `cache_bytes = "256M"`, `flush_s = "2s"`.
+write it; a process reads it when it starts. Omitted keys have the default shown in parentheses.
+Sizes, rates and durations may be strings with a unit: `cache_bytes = "256M"`, `flush_s = "2s"`.
 Unknown keys and impossible values are refused, with file, line and the nearest known name.
 
-What concerns the whole cluster is no file but a [setting](operate.md#settings).
+Cluster-wide options are not in this file; see [settings](operate.md#settings).
 """
 
 
 def page() -> str:
-    """Give the page's text."""
+    """Return the Markdown text of the configuration reference."""
     parts = [_HEAD]
     for field in dataclasses.fields(Configuration):
         section = field.default_factory
         assert isinstance(section, type)
-        title, _, what = (section.__doc__ or "").partition(": ")
-        parts.append(f"\n## {title}\n\n{what[0].upper()}{what[1:]}\n\n")
+        title, _, summary = (section.__doc__ or "").partition(": ")
+        parts.append(f"\n## {title}\n\n{summary[0].upper()}{summary[1:]}\n\n")
         parts += _rows(section)
     return "".join(parts)
 
 
 def _rows(section: Any) -> Iterator[str]:
-    said = _described(section)
+    descriptions = _key_docstrings(section)
     for key in dataclasses.fields(section):
-        default, text = _default(key.default), said.get(key.name, "")
+        default, text = _default(key.default), descriptions.get(key.name, "")
         yield f"* `{key.name}`{default and f' ({default})'}{text and f': {text}'}\n"
 
 
-def _described(section: type) -> dict[str, str]:
-    """Read the sentences that stand below the keys of a section in the source."""
+def _key_docstrings(section: type) -> dict[str, str]:
+    """Return the docstring of each key in a configuration section, read from the source."""
     tree = ast.parse(inspect.getsource(configuration))
     body = next(
         n.body for n in tree.body if isinstance(n, ast.ClassDef) and n.name == section.__name__
     )
-    found = {}
+    descriptions = {}
     for key, text in pairwise(body):
         if (
             isinstance(key, ast.AnnAssign)
@@ -56,8 +56,8 @@ def _described(section: type) -> dict[str, str]:
             and isinstance(text, ast.Expr)
             and isinstance(text.value, ast.Constant)
         ):
-            found[key.target.id] = " ".join(str(text.value.value).split())
-    return found
+            descriptions[key.target.id] = " ".join(str(text.value.value).split())
+    return descriptions
 
 
 def _default(value: object) -> str:

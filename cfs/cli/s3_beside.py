@@ -1,8 +1,8 @@
-"""S3 beside the mount that `cfs up` makes: an address and a key, and no process of its own.
+"""The S3 gateway embedded in the mount daemon that `cfs up` starts.
 
-The mount's process listens, and reads what serving takes only when somebody comes. It opens a
-second client of the file system for it: the first one's kernel caches under leases that are its
-own. Where to listen stands in a file in the client's directory, which older software leaves alone.
+The daemon listens on the port, but imports the gateway only at the first connection. The gateway
+uses a second client, because the first client's leases cover the kernel's caches. The listen
+address is in a separate file in the client's directory, which older releases ignore.
 
     STATE/client/s3           HOST:PORT
     STATE/admin/s3-key.json   the address, the access key and its secret (0600)
@@ -31,19 +31,19 @@ _LOG = structlog.get_logger()
 ADDRESS = "s3"
 KEY = "s3-key.json"
 BACKLOG = 128
-TAKEN_S = 0.5
-"""Until it is tried again to listen where the daemon before this one still does."""
+BIND_RETRY_S = 0.5
+"""Delay between attempts to bind a port that the previous daemon still holds."""
 
 
 def prepare(state: Path, host: str, port: int) -> None:
-    """Have the mount of a cluster listen, from its next start on."""
+    """Configure the cluster's mount daemon to serve S3 from its next start."""
     file = state / "client" / ADDRESS
     if not file.exists():
         file.write_text(f"{host}:{port}\n")
 
 
 def told(state: Path) -> str:
-    """Give the line that tells address and key; nothing where no mount listens."""
+    """Return a line with the S3 address and credentials, or "" if no mount is listening."""
     address = _address(state / "client")
     if address is None or is_free(address):
         return ""
@@ -53,12 +53,12 @@ def told(state: Path) -> str:
             from cfs.cli.commands.s3 import new_key  # noqa: PLC0415 - the first time only
 
             fresh = new_key(state / "admin")
-            made = {
+            credentials = {
                 "address": f"http://{address[0]}:{address[1]}", "access": fresh.access,
                 "secret": fresh.secret,
             }  # fmt: skip
             with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT, 0o600), "w") as sink:
-                json.dump(made, sink)
+                json.dump(credentials, sink)
         key = json.loads(file.read_text())
         return f"s3:    {key['address']}  access key {key['access']}  secret key {key['secret']}\n"
     return ""
@@ -73,17 +73,17 @@ def _address(directory: Path) -> tuple[str, int] | None:
 
 
 class Beside:
-    """S3 in the process of a mount."""
+    """An S3 gateway that runs inside a mount daemon."""
 
     def __init__(self, node: ClientNode, directory: Path) -> None:
         self._node = node
         self._address = _address(directory)
         self._stopped = trio.Event()
         self._ended: trio.Event | None = None
-        """None: `run` was never called."""
+        """Set when `run` returns; None if it was never called."""
 
     async def run(self) -> None:
-        """Listen if the client's directory says so, and serve from the first connection on."""
+        """Listen if an S3 address is configured, and start the gateway at the first connection."""
         self._ended = trio.Event()
         try:
             if self._address is not None:
@@ -92,7 +92,7 @@ class Beside:
             self._ended.set()
 
     async def stop(self) -> None:
-        """End it, while the process can still store something."""
+        """Stop the gateway while the process can still store its dirty data."""
         self._stopped.set()
         if self._ended is not None:
             await self._ended.wait()
@@ -102,7 +102,7 @@ class Beside:
         if sock is None:
             return
         with sock:
-            if not await self._asked(sock):
+            if not await self._wait_for_connection(sock):
                 return
             serving = await trio.to_thread.run_sync(
                 importlib.import_module, "cfs.fs.node.gateway_node"
@@ -113,7 +113,7 @@ class Beside:
                 _LOG.error("s3_not_served", error=str(cause_of(group)))
 
     async def _listen(self, address: tuple[str, int]) -> socket.socket | None:
-        """Give a socket; None: the process ends. The daemon before this one may still listen."""
+        """Return a listening socket once the port is free, or None if stopped first."""
         while not self._stopped.is_set():
             sock = socket.socket()
             try:
@@ -123,15 +123,15 @@ class Beside:
                 sock.listen(BACKLOG)
             except OSError:
                 sock.close()
-                with trio.move_on_after(TAKEN_S):
+                with trio.move_on_after(BIND_RETRY_S):
                     await self._stopped.wait()
             else:
                 return sock
         return None
 
-    async def _asked(self, sock: socket.socket) -> bool:
-        """Wait for somebody to connect; False: the process ends."""
-        asked = False
+    async def _wait_for_connection(self, sock: socket.socket) -> bool:
+        """Wait for the first connection; return False if stopped first."""
+        connected = False
 
         async def end() -> None:
             await self._stopped.wait()
@@ -140,6 +140,6 @@ class Beside:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(end)
             await trio.lowlevel.wait_readable(sock)
-            asked = True
+            connected = True
             nursery.cancel_scope.cancel()
-        return asked
+        return connected

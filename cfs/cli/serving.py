@@ -1,9 +1,8 @@
-"""The life of a mount's daemon: from its first request until everything is stored.
+"""The life cycle of a mount daemon, from its first request until all data is stored.
 
-A signal ends the mount, not the storing. At a shutdown every process gets SIGTERM, often after the
-mount was taken away already, and has some 90 s: what was written is stored in them. Who wants to
-lose it says so: by `cfs umount --force` (`cfs.fs.gateway.unstored`), or at a terminal by pressing
-Ctrl-C twice more.
+A signal ends the mount but not the write-back. At shutdown every process gets SIGTERM, often after
+the mount was detached, and then has about 90 s to store its dirty data. Discarding that data must
+be explicit: `cfs umount --force` (`cfs.fs.gateway.unstored`), or Ctrl-C twice more at a terminal.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from cfs.fs.gateway.fuse import user_table
 _LOG = structlog.get_logger()
 
 NOTE = "mountpoint"
-"""A file in the client's directory: where it was mounted last."""
+"""The file in a client's directory that records its last mount point."""
 
 
-class _Begun:
-    """Hears that a mount is served."""
+class _StartedStatus:
+    """A trio task status that sets an event when the mount starts serving."""
 
     def __init__(self) -> None:
         self.event = trio.Event()
@@ -38,28 +37,28 @@ class _Begun:
 
 
 async def serve_to_the_end(
-    serve: Callable[..., Awaitable[None]], tell: Callable[[], None], give_up: Callable[[], None]
+    serve: Callable[..., Awaitable[None]], on_ready: Callable[[], None], give_up: Callable[[], None]
 ) -> None:
-    """Return when `serve` does, whatever signals come; `tell` is called once it serves.
+    """Run a mount until `serve` returns, despite signals; call `on_ready` once it is serving.
 
-    `serve` heeds the first signal itself while it serves. `give_up` has it end without storing.
+    While it is serving, `serve` handles the first signal. `give_up` aborts it without storing data.
     """
-    begun = _Begun()
+    status = _StartedStatus()
     serving = trio.CancelScope()
 
     async def follow() -> None:
-        await begun.event.wait()
-        await trio.to_thread.run_sync(tell)
+        await status.event.wait()
+        await trio.to_thread.run_sync(on_ready)
 
     async with trio.open_nursery() as nursery:
-        await nursery.start(_put_off_signals, serving, give_up)
+        await nursery.start(_defer_signals, serving, give_up)
         nursery.start_soon(follow)
         with serving:
-            await serve(task_status=begun)
+            await serve(task_status=status)
         nursery.cancel_scope.cancel()
 
 
-async def _put_off_signals(
+async def _defer_signals(
     serving: trio.CancelScope, give_up: Callable[[], None],
     *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:  # fmt: skip
@@ -67,7 +66,7 @@ async def _put_off_signals(
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
-            serving.cancel()  # before it serves; storing is shielded from it
+            serving.cancel()  # in case it is not serving yet; write-back is shielded
             interrupts += number == signal.SIGINT
             if interrupts > 1:
                 _LOG.error("storing_given_up", signal=signal.Signals(number).name)
@@ -79,14 +78,14 @@ async def _put_off_signals(
 def announce(directory: Path, point: str, source: str) -> None:
     """Record where a client is mounted, for `cfs down` and unmounting, and notify systemd."""
     (directory / NOTE).write_bytes(os.fsencode(point))
-    # A service unmounts by itself, after the units that are ordered after it. As a network file
-    # system, its mount would be taken away at a shutdown without regard to them.
+    # A service does its own unmount, after the units that are ordered after it. If the mount were
+    # marked as a network file system, shutdown would detach it without regard to them.
     user_table.tell(point, source, directory, network=not supervisor.in_service())
     supervisor.notify_ready()
 
 
 def noted(directory: Path) -> Path | None:
-    """Give where a client was mounted last."""
+    """Return a client's last recorded mount point, if any."""
     try:
         return Path(os.fsdecode((directory / NOTE).read_bytes()))
     except OSError:

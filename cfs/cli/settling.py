@@ -1,7 +1,7 @@
-"""Waits after a change that clients and gateways learn of by polling.
+"""Waits until clients and gateways have polled a changed setting.
 
-A setting is to be in force when its command returns. Quotas and the trash have the cluster see to
-that. For the settings here the command waits out the polling period, which covers every process
+A setting must be in effect when its command returns. For quotas and the trash, the cluster ensures
+that. For the settings here, the command waits out the polling period, which covers every process
 that can reach the cluster.
 """
 
@@ -12,10 +12,9 @@ import time
 from cfs.fs.gateway.s3.auth.access import REFRESH_S
 
 MAP_S = 2.5
-"""Clients hear of a new map when they renew their leases, every second, and look for a new volume
-key in it every second."""
+"""Time for clients to adopt a new cluster map and volume key, each polled every second."""
 ANSWER_S = 1.0
-"""Allowed for the cluster's answer to a gateway."""
+"""Time allowed for the cluster to reply to a gateway's poll."""
 
 
 def wait_for_clients() -> None:

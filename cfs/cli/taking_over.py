@@ -1,7 +1,7 @@
-"""Has the cluster take a tree over, for `cfs snapshot restore` and `cfs clone`, and shows how far.
+"""Starts and follows the tree copy job of `cfs snapshot restore` and `cfs clone`.
 
-It is asked through the mount, so nobody needs more than his own rights there; the work is a job of
-the cluster, and what happens here is only watching.
+The request goes through the mount, so the caller needs only ordinary file permissions. The job runs
+in the cluster, and the command only watches it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from cfs.fs.gateway.fuse.orders import Order
 from cfs.fs.node.quantity import parse_rate
 
 Rate = Annotated[
-    str, typer.Option("--max-rate", help="Metadata written a second: 1M is some 250 files.")
+    str,
+    typer.Option("--max-rate", help="Limit on metadata written per second; 1M is about 250 files."),
 ]
 
 
@@ -28,7 +29,7 @@ def take_over(
     source: str, target: Place, *, restore: bool, remove: bool, rate: str, as_json: bool,
     detach: bool,
 ) -> None:  # fmt: skip
-    """Start it, or find the one that runs, and show its progress. Raises Refused.
+    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused.
 
     `source`: a path from the mount's root.
     """
@@ -36,16 +37,19 @@ def take_over(
     directory = target.path.parent if name else target.path
     if not os.access(directory, os.R_OK) and target.path.is_dir():
         directory, name = target.path, b""
-    asked = Order(
+    request = Order(
         source=os.fsencode(source), name=name,
         path=label_of(target.inside), restore=restore, remove=remove,
         rate=parse_rate(rate) if rate else None,
     )  # fmt: skip
     with asked_mount(directory) as mount:
         mount.flush()
-        number = mount.ask(asked)["id"]
+        number = mount.ask(request)["id"]
         if not detach:
             follow_on(mount, number, as_json=as_json)
         else:
-            said = f"job {number} runs; look: cfs admin job attach {number} --on {directory}"
-            report("started", said, as_json=as_json, id=number)
+            message = (
+                f"job {number} started; follow it with: cfs admin job attach {number} --on "
+                f"{directory}"
+            )
+            report("started", message, as_json=as_json, id=number)

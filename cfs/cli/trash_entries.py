@@ -1,4 +1,4 @@
-"""The trash as a mount shows it to root (`cfs.fs.client.trash`): reading and purging entries."""
+"""Reads and purges trash entries through a mount, as root (`cfs.fs.client.trash`)."""
 
 from __future__ import annotations
 
@@ -16,46 +16,46 @@ from cfs.cli.mounted import SNAPSHOTS
 from cfs.core.errors import Refused
 
 TRASH = Path(SNAPSHOTS, ".trash")
-PURGED = 2000
-"""Entries thrown away at once: their numbers fit into an attribute."""
+PURGE_BATCH = 2000
+"""Entries purged per batch; their inode numbers must fit in one extended attribute."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Something in the trash."""
+    """A deleted file or directory in the trash."""
 
     held: Path
-    """Where the trash shows it."""
+    """The entry's path inside the trash directory."""
     ino: int
     path: str
-    """Where it was, from the root of the file system."""
+    """The original path, from the root of the file system."""
     removed_ns: int
     mode: int
     size: int
     parent: int
-    """Inode of the directory that it was in."""
+    """The inode number of the original parent directory."""
     file: int
-    """Inode of the file; it differs from `ino` for the note of a removed hard link."""
+    """The file's inode number, which differs from `ino` for a removed hard link."""
     had_quota: bool
 
     @property
     def is_directory(self) -> bool:
-        """Tell whether it is a directory."""
+        """Whether the trash entry is a directory."""
         return stat.S_ISDIR(self.mode)
 
     @property
     def is_note(self) -> bool:
-        """Tell whether it is a name whose file had other names when it was removed."""
+        """Whether the entry is a removed hard link to a file that still had other links."""
         return self.file != self.ino
 
 
 def all_entries(root: Path) -> list[Entry]:
-    """Give everything in the trash, oldest first. Raises Refused."""
+    """Return all trash entries, oldest first. Raises Refused."""
     held = root / TRASH
     try:
-        found = list(_told(held))
+        entries = list(_read_entries(held))
     except PermissionError as error:
-        raise Refused("only root may look into the trash; use sudo") from error
+        raise Refused("only root may read the trash; use sudo") from error
     except FileNotFoundError as error:
         raise Refused(
             f"{root} shows a subdirectory; use a mount of the whole file system for the trash"
@@ -63,24 +63,24 @@ def all_entries(root: Path) -> list[Entry]:
     except OSError as error:
         if error.errno != errno.ENODATA:
             raise
-        found = list(_told_one_by_one(held))
-    return sorted(found, key=lambda one: one.removed_ns)
+        entries = list(_read_entries_singly(held))
+    return sorted(entries, key=lambda entry: entry.removed_ns)
 
 
 def removed_in(root: Path, directory: int) -> list[Entry]:
-    """Give what was removed in one directory, by its inode. Raises OSError."""
-    return list(_told(root / TRASH, f".{directory}"))
+    """Return the trash entries deleted from the directory with this inode. Raises OSError."""
+    return list(_read_entries(root / TRASH, f".{directory}"))
 
 
 def purge(entries: Sequence[Entry]) -> None:
-    """Throw entries away for good."""
-    for start in range(0, len(entries), PURGED):
-        _purge(entries[start : start + PURGED])
+    """Delete trash entries permanently."""
+    for start in range(0, len(entries), PURGE_BATCH):
+        _purge(entries[start : start + PURGE_BATCH])
 
 
 def _purge(entries: Sequence[Entry]) -> None:
-    """Throw entries away together, or one by one where the mount is of an older version."""
-    numbers = b" ".join(b"%d" % one.ino for one in entries)
+    """Purge one batch of entries, one by one if the mount runs an older release."""
+    numbers = b" ".join(b"%d" % entry.ino for entry in entries)
     try:
         os.setxattr(entries[0].held.parent, "user.cfs.purge", numbers)
     except OSError as error:
@@ -88,31 +88,38 @@ def _purge(entries: Sequence[Entry]) -> None:
             raise
     else:
         return
-    for one in entries:
+    for entry in entries:
         with contextlib.suppress(FileNotFoundError):
-            (one.held.rmdir if stat.S_ISDIR(one.mode) else one.held.unlink)()
+            (entry.held.rmdir if stat.S_ISDIR(entry.mode) else entry.held.unlink)()
 
 
-def _told(held: Path, among: str = "") -> Iterator[Entry]:
-    """Yield what the mount tells of its trash, many at a time; see `cfs.fs.client.trash`."""
+def _read_entries(held: Path, among: str = "") -> Iterator[Entry]:
+    """Yield the mount's trash entries, fetched in pages; see `cfs.fs.client.trash`."""
     position = f"0.0.0{among}"
     while position:
         page = json.loads(os.getxattr(held, f"user.cfs.entries.{position}"))
-        for said in page["entries"]:
-            yield _entry(held / said["entry"], said)
+        for fields in page["entries"]:
+            yield _entry(held / fields["entry"], fields)
         position = page["next"]
 
 
-def _told_one_by_one(held: Path) -> Iterator[Entry]:
-    """Do the same on a mount of an older version."""
+def _read_entries_singly(held: Path) -> Iterator[Entry]:
+    """Yield the trash entries of a mount whose older release does not support paging."""
     for name in sorted(path.name for path in held.iterdir()):
-        with contextlib.suppress(OSError):  # it went between the two
+        with contextlib.suppress(OSError):  # purged since the listing
             yield _entry(held / name, json.loads(os.getxattr(held, f"user.cfs.entry.{name}")))
 
 
-def _entry(held: Path, said: dict[str, Any]) -> Entry:
-    path = said["directory"].rstrip("/") + "/" + said["name"]
+def _entry(held: Path, fields: dict[str, Any]) -> Entry:
+    path = fields["directory"].rstrip("/") + "/" + fields["name"]
     return Entry(
-        held, said["ino"], path, said["removed_ns"], said["mode"], said["size"], said["parent"],
-        said.get("file", said["ino"]), said.get("quota", False),
-    )  # fmt: skip
+        held,
+        fields["ino"],
+        path,
+        fields["removed_ns"],
+        fields["mode"],
+        fields["size"],
+        fields["parent"],
+        fields.get("file", fields["ino"]),
+        fields.get("quota", False),
+    )

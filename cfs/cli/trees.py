@@ -1,4 +1,4 @@
-"""Two directory trees side by side, on one mounted CFS: what differs."""
+"""Compares two directory trees on one CFS mount, for `cfs snapshot diff`."""
 
 from __future__ import annotations
 
@@ -13,45 +13,55 @@ from pathlib import Path
 from cfs.cli.mounted import SNAPSHOTS
 from cfs.fs.client.numbers import identity
 
-COMPARED = 1 << 20
+COMPARE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A difference: `+` only new, `-` only old, `M` other contents, `m` other attributes."""
+    """A changed path: `+` added, `-` removed, `M` modified, `m` attributes changed."""
 
     kind: str
     path: str
 
 
-def untouched(one: os.stat_result, other: os.stat_result) -> bool:
-    """Tell whether two looks at a file saw the same inode, never changed in between."""
+def untouched(old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
+    """Return whether two stat results describe the same, unmodified inode."""
     return (
-        identity(one.st_ino) == identity(other.st_ino)
-        and (one.st_ctime_ns, one.st_mtime_ns, one.st_size, one.st_nlink)
-        == (other.st_ctime_ns, other.st_mtime_ns, other.st_size, other.st_nlink)
+        identity(old_stat.st_ino) == identity(new_stat.st_ino)
+        and (old_stat.st_ctime_ns, old_stat.st_mtime_ns, old_stat.st_size, old_stat.st_nlink)
+        == (new_stat.st_ctime_ns, new_stat.st_mtime_ns, new_stat.st_size, new_stat.st_nlink)
     )  # fmt: skip
 
 
-def alike(one: os.stat_result, other: os.stat_result) -> bool:
-    """Tell whether two files agree in size, time and attributes: one was made of the other."""
-    return (one.st_mode, one.st_size, one.st_mtime_ns, one.st_uid, one.st_gid) == (
-        other.st_mode, other.st_size, other.st_mtime_ns, other.st_uid, other.st_gid,
-    )  # fmt: skip
+def alike(old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
+    """Return whether two files have the same mode, size, mtime and owner."""
+    return (
+        old_stat.st_mode,
+        old_stat.st_size,
+        old_stat.st_mtime_ns,
+        old_stat.st_uid,
+        old_stat.st_gid,
+    ) == (
+        new_stat.st_mode,
+        new_stat.st_size,
+        new_stat.st_mtime_ns,
+        new_stat.st_uid,
+        new_stat.st_gid,
+    )
 
 
 def differences(old: Path, new: Path) -> Iterator[Change]:
-    """Yield what differs between two trees, directory by directory.
+    """Yield the differences between two trees, directory by directory.
 
-    The way to a snapshot is looked up anew at each step, for it may be deleted; what it shows is
-    not. So both trees are held open at their tops, and every path begins there.
+    The path to a snapshot is looked up again on each access, because the snapshot may be deleted,
+    but its contents are cached. Both trees are therefore held open, and all paths start from there.
     """
-    with _held(old) as one, _held(new) as other:
-        yield from _differences(one, other, "")
+    with _opened(old) as old_top, _opened(new) as new_top:
+        yield from _differences(old_top, new_top, "")
 
 
 @contextmanager
-def _held(top: Path) -> Iterator[Path]:
+def _opened(top: Path) -> Iterator[Path]:
     descriptor = os.open(top, os.O_PATH)
     try:
         yield Path(f"/proc/self/fd/{descriptor}")
@@ -63,39 +73,39 @@ def _differences(old: Path, new: Path, inside: str) -> Iterator[Change]:
     before, after = _entries(old), _entries(new)
     for name in sorted(before.keys() | after.keys()):
         path = f"{inside}/{name}"
-        one, other = before.get(name), after.get(name)
-        if one is not None and other is not None and _kind(one) != _kind(other):
-            yield from _all(old / name, one, "-", path)
-            yield from _all(new / name, other, "+", path)
-        elif one is None:
-            assert other is not None
-            yield from _all(new / name, other, "+", path)
-        elif other is None:
-            yield from _all(old / name, one, "-", path)
-        elif stat.S_ISDIR(one.st_mode):
-            if _attributes(one) != _attributes(other):
+        old_stat, new_stat = before.get(name), after.get(name)
+        if old_stat is not None and new_stat is not None and _kind(old_stat) != _kind(new_stat):
+            yield from _all(old / name, old_stat, "-", path)
+            yield from _all(new / name, new_stat, "+", path)
+        elif old_stat is None:
+            assert new_stat is not None
+            yield from _all(new / name, new_stat, "+", path)
+        elif new_stat is None:
+            yield from _all(old / name, old_stat, "-", path)
+        elif stat.S_ISDIR(old_stat.st_mode):
+            if _attributes(old_stat) != _attributes(new_stat):
                 yield Change("m", path + "/")
             yield from _differences(old / name, new / name, path)
-        elif not untouched(one, other):
-            attributes_only = (
-                identity(one.st_ino) == identity(other.st_ino)
-                and (one.st_size, one.st_mtime_ns) == (other.st_size, other.st_mtime_ns)
-            )  # fmt: skip
-            if attributes_only or not _equal(old / name, new / name, one, other):
+        elif not untouched(old_stat, new_stat):
+            attributes_only = identity(old_stat.st_ino) == identity(new_stat.st_ino) and (
+                old_stat.st_size,
+                old_stat.st_mtime_ns,
+            ) == (new_stat.st_size, new_stat.st_mtime_ns)
+            if attributes_only or not _equal(old / name, new / name, old_stat, new_stat):
                 yield Change("m" if attributes_only else "M", path)
 
 
-def _equal(old: Path, new: Path, one: os.stat_result, other: os.stat_result) -> bool:
-    """Compare what looks alike but is not the same inode untouched: restored, or written anew."""
-    if not alike(one, other) or _xattrs(old) != _xattrs(new):
+def _equal(old: Path, new: Path, old_stat: os.stat_result, new_stat: os.stat_result) -> bool:
+    """Compare the attributes and contents of two files that may be restored copies."""
+    if not alike(old_stat, new_stat) or _xattrs(old) != _xattrs(new):
         return False
-    if stat.S_ISLNK(one.st_mode):
+    if stat.S_ISLNK(old_stat.st_mode):
         return old.readlink() == new.readlink()
-    if not stat.S_ISREG(one.st_mode):
-        return one.st_rdev == other.st_rdev
+    if not stat.S_ISREG(old_stat.st_mode):
+        return old_stat.st_rdev == new_stat.st_rdev
     with old.open("rb") as before, new.open("rb") as after:
-        while piece := before.read(COMPARED):
-            if piece != after.read(COMPARED):
+        while piece := before.read(COMPARE_BYTES):
+            if piece != after.read(COMPARE_BYTES):
                 return False
     return True
 
@@ -110,8 +120,8 @@ def _xattrs(path: Path) -> dict[str, bytes]:
     return {n: os.getxattr(path, n, follow_symlinks=False) for n in names}
 
 
-def _all(path: Path, found: os.stat_result, kind: str, inside: str) -> Iterator[Change]:
-    if not stat.S_ISDIR(found.st_mode):
+def _all(path: Path, status: os.stat_result, kind: str, inside: str) -> Iterator[Change]:
+    if not stat.S_ISDIR(status.st_mode):
         yield Change(kind, inside)
         return
     yield Change(kind, inside + "/")
@@ -120,20 +130,20 @@ def _all(path: Path, found: os.stat_result, kind: str, inside: str) -> Iterator[
 
 
 def _entries(path: Path) -> dict[str, os.stat_result]:
-    found: dict[str, os.stat_result] = {}
+    entries: dict[str, os.stat_result] = {}
     with os.scandir(path) as listed:
         for entry in listed:
             if entry.name != SNAPSHOTS:
                 try:
-                    found[entry.name] = entry.stat(follow_symlinks=False)
+                    entries[entry.name] = entry.stat(follow_symlinks=False)
                 except FileNotFoundError:
-                    continue  # it went between the two
-    return found
+                    continue  # deleted since the listing
+    return entries
 
 
-def _kind(found: os.stat_result) -> int:
-    return stat.S_IFMT(found.st_mode)
+def _kind(status: os.stat_result) -> int:
+    return stat.S_IFMT(status.st_mode)
 
 
-def _attributes(found: os.stat_result) -> tuple[int, int, int]:
-    return found.st_mode, found.st_uid, found.st_gid
+def _attributes(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_mode, status.st_uid, status.st_gid

@@ -1,4 +1,4 @@
-"""A trial of a mount: bytes written, made durable, and read back from where they are stored."""
+"""A smoke test of a mount: write data, fsync it and read it back."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import time
 from pathlib import Path
 
 TRIAL_BYTES = 1 << 20
-"""Enough to travel as a segment, and not inline."""
+"""Size of the test file: large enough to be stored in a segment instead of inline."""
 
 
 def trial(mountpoint: Path) -> str:
-    """Write and read a file that never has a name; give a line that says how it went."""
+    """Write and read back an unnamed file, and return a line that describes the result."""
     content = os.urandom(TRIAL_BYTES)
     began = time.monotonic()
     try:
@@ -24,10 +24,10 @@ def trial(mountpoint: Path) -> str:
             same = os.pread(file.fileno(), TRIAL_BYTES, 0) == content
             read = time.monotonic()
     except OSError as error:
-        return f"a trial failed: {error.strerror}; see cfs status"
+        return f"the smoke test failed: {error.strerror}; see cfs status"
     if not same:
-        return "a trial failed: what was read is not what was written"
+        return "the smoke test failed: the data read differs from the data written"
     return (
-        f"tried: {TRIAL_BYTES >> 20} MiB stored in {1000 * (written - began):.0f} ms, "
+        f"tested: {TRIAL_BYTES >> 20} MiB stored in {1000 * (written - began):.0f} ms, "
         f"read back in {1000 * (read - written):.0f} ms"
     )

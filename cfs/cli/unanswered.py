@@ -1,9 +1,8 @@
-"""Asks the root leader, and finds out within seconds when it cannot answer, and why.
+"""Calls the root leader, and fails within seconds if the cluster has no quorum.
 
-An election takes two seconds, and a busy cluster may take longer to answer: that is worth waiting
-for. It is not when too few metadata nodes can be reached to elect anybody. So after `QUIET_S`
-without an answer each voter of the root group is called, and with a majority out of reach the
-question ends there, by name.
+An election takes two seconds, and a busy cluster may need longer to respond. Both are worth waiting
+for, but a missing quorum is not. After `QUIET_S` without a reply, each voter of the root group is
+probed. If no majority is reachable, the call fails with the names of the unreachable nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ NAMES_MAX = 3
 
 
 async def ask(process: Process, method: str, request: Any, *, timeout_s: float) -> Any:
-    """Ask the root leader, whose pool must run; give the reply. Raises what `RootLeader.ask` does.
+    """Call the root leader and return the reply; the process's pool must be running.
 
     DeadlineExceeded comes early when a majority of the root group cannot be reached.
     """
@@ -40,47 +39,51 @@ async def _watch(process: Process) -> None:
     await trio.sleep(QUIET_S)
     while True:
         voters = next((g.voters for g in process.view.map.groups if g.group == ROOT_GROUP), ())
-        away = await _unreached(process, voters)
-        if voters and 2 * len(away) >= len(voters):
-            raise _unanswered(process, away, len(voters))
+        offline = await _probe_voters(process, voters)
+        if voters and 2 * len(offline) >= len(voters):
+            raise _no_quorum_error(process, offline, len(voters))
         await trio.sleep(PAUSE_S)
 
 
-async def _unreached(process: Process, voters: tuple[int, ...]) -> dict[int, CfsError]:
-    """Call nodes; give those that cannot be reached, and why."""
-    away: dict[int, CfsError] = {}
+async def _probe_voters(process: Process, voters: tuple[int, ...]) -> dict[int, CfsError]:
+    """Probe the voters, and return the error of each unreachable one."""
+    offline: dict[int, CfsError] = {}
 
     async def call(node: int) -> None:
         request = GetMap(have_epoch=process.view.epoch)
         try:
             await process.pool.call(node, "root.map", request, timeout_s=ANSWER_S)
         except (Unavailable, DeadlineExceeded) as error:
-            away[node] = error
-        except CfsError:  # it answered
+            offline[node] = error
+        except CfsError:  # an error reply shows that the node is reachable
             pass
 
     async with open_tasks() as tasks:
         for node in voters:
             tasks.start_soon(call, node)
-    return away
+    return offline
 
 
-def _unanswered(process: Process, away: dict[int, CfsError], total: int) -> DeadlineExceeded:
-    """Say who cannot be reached, and what to do."""
-    names = [f"{process.view.name_of(node) or node} ({error})" for node, error in away.items()]
+def _no_quorum_error(
+    process: Process, offline: dict[int, CfsError], total: int
+) -> DeadlineExceeded:
+    """Build the error that lists the unreachable nodes and the next action."""
+    names = [f"{process.view.name_of(node) or node} ({error})" for node, error in offline.items()]
     named = "; ".join(names[:NAMES_MAX]) + "; ..." * (len(names) > NAMES_MAX)
-    refused = all(error.is_turned_away for error in away.values())
-    if any(error.is_outdated for error in away.values()):
-        cure = "install the release that the nodes run"
+    refused = all(error.is_turned_away for error in offline.values())
+    if any(error.is_outdated for error in offline.values()):
+        advice = "install the release that the nodes run"
     elif refused:
-        cure = (
+        advice = (
             "compare the clocks; if this identity was revoked, enrol an empty directory: cfs node "
             "token, cfs node join"
         )
-    elif len(away) == total:
-        cure = "start them, or this machine is cut off from the network"
+    elif len(offline) == total:
+        advice = "start them, or check this machine's network connection"
     else:
-        cure = "a majority must run: start them, or see why this machine does not reach them"
-    few = "no metadata node" if len(away) == total else f"{len(away)} of {total} metadata nodes"
-    verb = "can be reached" if len(away) == total else "cannot be reached"
-    return DeadlineExceeded(f"{few} {verb}: {named}; {cure}", refused=refused)
+        advice = "a majority must run: start them, or check the network path to them"
+    subject = (
+        "no metadata node" if len(offline) == total else f"{len(offline)} of {total} metadata nodes"
+    )
+    verb = "can be reached" if len(offline) == total else "cannot be reached"
+    return DeadlineExceeded(f"{subject} {verb}: {named}; {advice}", refused=refused)

@@ -1,6 +1,6 @@
-"""Puts entries of the trash back where they were, through a mount, as root.
+"""Restores trash entries to their original paths, through a mount, as root.
 
-A file gets its own inode back, so everything about it is as it was. A directory is created anew: it
+A file gets its own inode back, so everything about it is as it was. A directory is recreated: it
 stays root's, with mode 000, until it is filled, and only then gets its quota and attributes. That
 keeps others out meanwhile, and marks it as unfinished for a run that follows a killed one. Entries
 of directories leave the trash last, and only if no other entry needs them for its path.
@@ -30,9 +30,9 @@ from cfs.fs.gateway.fuse.orders import Order
 
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
-"""Temporary names of restores and clones (`cfs.fs.client.tree_copy`): nobody wants them back."""
+"""Prefix of the temporary files of restores and clones (`cfs.fs.client.tree_copy`)."""
 _ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
-"""Not restored with their directory; the hidden files of S3 would become visible ones."""
+"""Prefixes of temporary and hidden S3 files, which are not restored with their directory."""
 
 _Names = tuple[str, ...]
 """A path from the root of the file system."""
@@ -40,7 +40,7 @@ _Names = tuple[str, ...]
 
 @dataclass(slots=True)
 class Outcome:
-    """What came of an undelete."""
+    """The result of an undelete."""
 
     restored: int = 0
     left: int = 0
@@ -51,7 +51,7 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class _Directory:
-    """An open directory on the way down."""
+    """An open directory on the current path of the tree walk."""
 
     names: _Names
     descriptor: int
@@ -66,32 +66,32 @@ def undelete_at(place: Place) -> Outcome:
 def _single_file(place: Place) -> list[Entry]:
     """Return the entry of a lone file whose directory still exists, without reading all others."""
     try:
-        found = removed_in(place.root, place.path.parent.stat().st_ino)
+        entries = removed_in(place.root, place.path.parent.stat().st_ino)
     except OSError:
         return []
-    same = [one for one in found if one.path == place.inside]
-    last = max(same, key=lambda one: one.removed_ns, default=None)
+    same = [entry for entry in entries if entry.path == place.inside]
+    last = max(same, key=lambda entry: entry.removed_ns, default=None)
     return [] if last is None or last.is_directory or last.is_note else [last]
 
 
 class _Undelete:
-    """One run."""
+    """The state of one undelete operation."""
 
     def __init__(self, place: Place, entries: list[Entry]) -> None:
         self._root = place.root
         self._entries = entries
-        self._by_ino = {one.ino: one for one in entries}
+        self._by_ino = {entry.ino: entry for entry in entries}
         self._plan = self._choose(place.inside)
         self._outcome = Outcome()
-        self._way: list[_Directory] = []
+        self._stack: list[_Directory] = []
         self._done: set[int] = set()
         """Entries that are restored, by inode."""
-        self._spent: list[Entry] = []
-        """Those of them that the trash still holds."""
+        self._to_purge: list[Entry] = []
+        """Restored entries that still have to be purged from the trash."""
         self._copies: dict[int, tuple[Path, int]] = {}
         """Path and inode of the copy of each file that could not be linked."""
         self._exposed: dict[int, str] = {}
-        """For each removed directory that was checked: see `_exposure`."""
+        """Cached results of `_exposure`, by the inode of the removed directory."""
 
     def run(self) -> Outcome:
         order = sorted(self._plan)
@@ -105,24 +105,28 @@ class _Undelete:
         """Pick the newest entry of each path, and the removed directories above the top."""
         top = _names(inside)
         plan = {
-            names: one  # they come oldest first
-            for one in self._entries
-            if one.path.startswith("/")
-            and (names := _names(one.path))[: len(top)] == top
+            names: entry  # they come oldest first
+            for entry in self._entries
+            if entry.path.startswith("/")
+            and (names := _names(entry.path))[: len(top)] == top
             and not any(name.startswith(_ONLY_BY_NAME) for name in names[len(top) :])
         }
-        for one in self._entries:
-            if one.is_directory and inside.startswith(one.path + "/") and self._was_begun(one):
-                plan[_names(one.path)] = one
+        for entry in self._entries:
+            if (
+                entry.is_directory
+                and inside.startswith(entry.path + "/")
+                and self._was_begun(entry)
+            ):
+                plan[_names(entry.path)] = entry
         if not plan:
             raise NotFound(f"{inside} is not in the trash; see 'cfs trash list', or a snapshot")
-        above = plan.get(top)
-        while above is not None and (above := self._by_ino.get(above.parent)) is not None:
-            plan[_names(above.path)] = above
+        ancestor = plan.get(top)
+        while ancestor is not None and (ancestor := self._by_ino.get(ancestor.parent)) is not None:
+            plan[_names(ancestor.path)] = ancestor
         return plan
 
     def _was_begun(self, entry: Entry) -> bool:
-        """Tell whether a killed run has left an unfinished directory at the path of an entry."""
+        """Return whether a killed run has left an unfinished directory at the path of an entry."""
         try:
             return _is_unfinished(self._root.joinpath(*_names(entry.path)), entry)
         except OSError:
@@ -131,23 +135,23 @@ class _Undelete:
     # --- walking
 
     def _walk(self, order: Iterable[_Names], *, finish: bool) -> None:
-        self._way = [_Directory((), open_directory(self._root))]
+        self._stack = [_Directory((), open_directory(self._root))]
         try:
             for names in order:
-                while names[: len(self._way[-1].names)] != self._way[-1].names:
+                while names[: len(self._stack[-1].names)] != self._stack[-1].names:
                     self._leave(finish=finish)
                 self._visit(names, finish=finish)
-            while self._way:
+            while self._stack:
                 self._leave(finish=finish)
         finally:
-            for directory in self._way:
+            for directory in self._stack:
                 os.close(directory.descriptor)
 
     def _visit(self, names: _Names, *, finish: bool) -> None:
         entry = self._plan[names]
         try:
-            while len(self._way) < len(names):
-                self._enter(names[: len(self._way)])
+            while len(self._stack) < len(names):
+                self._enter(names[: len(self._stack)])
             if exposed := self._exposure(entry.parent):
                 self._outcome.failures[exposed] = (
                     "the directory there now is open to more users than the removed one; "
@@ -165,10 +169,10 @@ class _Undelete:
             self._fail(entry, error)
 
     def _enter(self, names: _Names) -> None:
-        self._way.append(_Directory(names, open_directory(names[-1], self._way[-1].descriptor)))
+        self._stack.append(_Directory(names, open_directory(names[-1], self._stack[-1].descriptor)))
 
     def _leave(self, *, finish: bool) -> None:
-        directory = self._way.pop()
+        directory = self._stack.pop()
         entry = self._plan.get(directory.names)
         try:
             if finish and entry is not None and entry.is_directory:
@@ -177,14 +181,14 @@ class _Undelete:
             os.close(directory.descriptor)
 
     def _exposure(self, parent: int) -> str:
-        """Return the path of a removed directory above an entry whose successor is more open."""
+        """Return the path of a removed ancestor whose replacement has wider permissions, or ""."""
         chain: list[Entry] = []
-        while parent not in self._exposed and (above := self._by_ino.get(parent)) is not None:
-            chain.append(above)
-            parent = above.parent
+        while parent not in self._exposed and (ancestor := self._by_ino.get(parent)) is not None:
+            chain.append(ancestor)
+            parent = ancestor.parent
         exposed = self._exposed.get(parent, "")
         for former in reversed(chain):
-            now = self._way[len(_names(former.path))]
+            now = self._stack[len(_names(former.path))]
             planned = self._plan.get(now.names)
             if planned is not None and _is_unfinished(now.descriptor, planned):
                 wider = planned is not former and admits_more(planned.held, former.held)
@@ -201,18 +205,18 @@ class _Undelete:
 
     def _directory(self, names: _Names) -> None:
         try:
-            created = create_directory(names[-1], self._way[-1].descriptor, 0)
+            created = create_directory(names[-1], self._stack[-1].descriptor, 0)
         except FileExistsError:
             self._enter(names)
         else:
-            self._way.append(_Directory(names, created))
+            self._stack.append(_Directory(names, created))
 
     def _finish(self, entry: Entry, directory: _Directory) -> None:
         try:
             if _is_unfinished(directory.descriptor, entry):
                 try:
                     if entry.had_quota:  # only the cluster can move a quota
-                        self._restore_by_order(entry, directory, "")
+                        self._restore_by_job(entry, directory, "")
                 finally:
                     copy_attributes(entry.held, directory.descriptor)
                 self._outcome.restored += 1
@@ -220,29 +224,29 @@ class _Undelete:
             self._fail(entry, error)
         else:
             self._done.add(entry.ino)
-            self._spent.append(entry)
+            self._to_purge.append(entry)
 
     # --- files
 
     def _file(self, entry: Entry, name: str) -> None:
-        directory = self._way[-1]
-        if (there := _inode(name, directory)) is not None:
-            if there != entry.file:
+        directory = self._stack[-1]
+        if (existing := _inode(name, directory)) is not None:
+            if existing != entry.file:
                 raise FileExistsError
-            self._spent.append(entry)  # a killed run has linked it
+            self._to_purge.append(entry)  # a killed run has linked it
         elif entry.file in self._copies:
             self._link_to_copy(entry, name)
-            self._spent.append(entry)
+            self._to_purge.append(entry)
         else:
             self._move_out(entry, name)
         self._done.add(entry.ino)
-        self._outcome.restored += there is None
+        self._outcome.restored += existing is None
 
     def _move_out(self, entry: Entry, name: str) -> None:
-        directory = self._way[-1]
+        directory = self._stack[-1]
         if entry.is_note and entry.held.lstat().st_ino != entry.file:
             self._done.add(entry.ino)
-            self._spent.append(entry)
+            self._to_purge.append(entry)
             raise Refused("the file of this hard link was replaced or purged; try a snapshot")
         last = self._by_ino.get(entry.file)
         if entry.is_note and last is not None and last.ino not in self._done:
@@ -256,11 +260,11 @@ class _Undelete:
         except OSError as error:
             if error.errno != errno.EXDEV:
                 raise
-            # The file counts for another quota tree, and its shard cannot be told otherwise.
-            self._restore_by_order(entry, directory, name)
+            # The file is charged to another quota tree, which a rename cannot change.
+            self._restore_by_job(entry, directory, name)
             copy = self._root.joinpath(*directory.names, name)
             self._copies[entry.file] = copy, _inode(name, directory) or 0
-            self._spent.append(entry)
+            self._to_purge.append(entry)
 
     def _link_to_copy(self, entry: Entry, name: str) -> None:
         path, ino = self._copies[entry.file]
@@ -268,12 +272,12 @@ class _Undelete:
         try:
             if os.fstat(copy).st_ino != ino:
                 raise Refused(f"its other name, {path}, was replaced meanwhile; undelete again")
-            os.link(f"/proc/self/fd/{copy}", name, dst_dir_fd=self._way[-1].descriptor)
+            os.link(f"/proc/self/fd/{copy}", name, dst_dir_fd=self._stack[-1].descriptor)
         finally:
             os.close(copy)
 
-    def _restore_by_order(self, entry: Entry, directory: _Directory, name: str) -> None:
-        """Have the mount restore an entry as it would from a snapshot. Raises Refused."""
+    def _restore_by_job(self, entry: Entry, directory: _Directory, name: str) -> None:
+        """Restore an entry with a tree copy job, as from a snapshot. Raises Refused."""
         mount = AskedMount(self._root.joinpath(*directory.names), directory.descriptor)
         source = os.fsencode(entry.held.relative_to(self._root))
         order = Order(
@@ -290,15 +294,15 @@ class _Undelete:
     def _purge(self) -> None:
         """Purge restored entries, except those that remaining ones need as parent or as file."""
         needed: Counter[int] = Counter()
-        for one in self._entries:
-            needed[one.parent] += 1
-            needed[one.file] += one.is_note and one.ino not in self._done
-        spent = {one.ino for one in self._spent}
+        for entry in self._entries:
+            needed[entry.parent] += 1
+            needed[entry.file] += entry.is_note and entry.ino not in self._done
+        spent = {entry.ino for entry in self._to_purge}
         purged: list[Entry] = []
-        for one in sorted(self._entries, key=lambda one: -one.path.count("/")):
-            if one.ino in self._done and not needed[one.ino]:
-                needed[one.parent] -= 1
-                purged += [one] * (one.ino in spent)
+        for entry in sorted(self._entries, key=lambda entry: -entry.path.count("/")):
+            if entry.ino in self._done and not needed[entry.ino]:
+                needed[entry.parent] -= 1
+                purged += [entry] * (entry.ino in spent)
         purge(purged)
 
 
@@ -314,8 +318,8 @@ def _inode(name: str, directory: _Directory) -> int | None:
 
 
 def _is_unfinished(directory: int | Path, entry: Entry) -> bool:
-    """Tell whether a directory was created for an entry and still lacks its attributes."""
-    found = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
-    if found.st_mode & 0o777 or not entry.is_directory:
+    """Return whether a directory was created for an entry and still lacks its attributes."""
+    status = os.fstat(directory) if isinstance(directory, int) else directory.lstat()
+    if status.st_mode & 0o777 or not entry.is_directory:
         return False
-    return found.st_uid in {os.geteuid(), entry.held.lstat().st_uid}
+    return status.st_uid in {os.geteuid(), entry.held.lstat().st_uid}

@@ -19,40 +19,38 @@ UNITS = {
     Role.GATEWAY: "cfs-gateway",
 }  # fmt: skip
 PLACE = Path("/var/lib/cfs")
-"""The units start what lies in its directories `meta`, `storage`, `client` and `gateway`."""
+"""Parent of the directories `meta`, `storage`, `client` and `gateway` that the units use."""
 CGROUPS = Path("/sys/fs/cgroup")
-Start = Annotated[
-    bool, typer.Option("--start", help="Start its systemd units, now and at every boot.")
-]
+Start = Annotated[bool, typer.Option("--start", help="Enable and start the systemd units.")]
 
 
 def units_of(homes: dict[str, Path]) -> list[str]:
-    """Give the systemd units that start these roles in these directories. Raises Refused."""
+    """Returnthe systemd units that start these roles in these directories. Raises Refused."""
     for role, home in homes.items():
         if role not in UNITS or home.absolute() != PLACE / role:
             raise Refused(
-                f"no systemd unit starts a {role} in {home}: leave --start away, or take "
+                f"no systemd unit starts a {role} in {home}: omit --start, or use "
                 f"directories in {PLACE} and the roles {', '.join(UNITS)}"
             )
     return [UNITS[Role(role)] for role in homes]
 
 
 def start(units: list[str], *, as_json: bool = False) -> None:
-    """Have systemd start units now and whenever the machine starts. Raises ProcessError.
+    """Enable and start systemd units. Raises ProcessError.
 
     On return the nodes listen and the file system is mounted.
     """
     words = ["systemctl", "enable", "--now", *units]
     try:
-        subprocess.run(words, check=True)  # noqa: S603 - as root's PATH
+        subprocess.run(words, check=True)  # noqa: S603 - uses root's PATH
     except (OSError, subprocess.CalledProcessError) as error:
         if all(_property(unit, "LoadState") == "loaded" for unit in units):
             advice = f"systemd keeps trying; see 'journalctl -u {' -u '.join(units)}'"
         else:
-            advice = "are the units there? cfs install-system-files"
+            advice = "install the units with cfs install-system-files"
         raise ProcessError(f"'{' '.join(words)}' failed ({error}); {advice}") from None
-    said = f"started {', '.join(units)}, now and whenever this machine starts"
-    report("started", said, as_json=as_json, units=units)
+    message = f"started {', '.join(units)}, now and at every boot"
+    report("started", message, as_json=as_json, units=units)
 
 
 def unit_of(pid: int) -> str:
@@ -65,7 +63,7 @@ def unit_of(pid: int) -> str:
 
 
 def reloads_by_remount(unit: str, pid: int) -> bool:
-    """Tell whether a unit has `pid` as its main process and runs `cfs remount` to reload."""
+    """Return whether a unit has `pid` as its main process and runs `cfs remount` to reload."""
     return (
         unit.endswith(".service")
         and _property(unit, "MainPID") == str(pid)

@@ -1,4 +1,4 @@
-"""What `cfs up --metrics` adds: an address for each process, and files that Prometheus reads.
+"""`cfs up --metrics`: assigns metrics addresses and writes the Prometheus configuration.
 
 STATE/prometheus.yml           its configuration
 STATE/prometheus-targets.json  the addresses, kept from one start to the next
@@ -36,7 +36,7 @@ scrape_configs:
 
 
 class Addresses:
-    """Where the processes below `state` answer `/metrics`."""
+    """The `/metrics` addresses of the processes in a `cfs up` state directory."""
 
     def __init__(self, state: Path, free_port: Callable[[Collection[int]], int]) -> None:
         self._state = state
@@ -47,9 +47,9 @@ class Addresses:
                 self._chosen[target["labels"]["instance"]] = target["targets"][0]
 
     def choose(self, names: Iterable[str]) -> dict[str, str]:
-        """Give each process its address: what `cfs.toml` says, what it had, or a free port."""
+        """Assign each process its configured address, its previous one, or a free port."""
         ports = {configuration_of(f.parent).node.port for f in self._state.glob("*/cfs.toml")}
-        found: dict[str, str] = {}
+        addresses: dict[str, str] = {}
         for name in names:
             configured = configuration_of(self._state / name).metrics.listen
             if configured:
@@ -57,11 +57,11 @@ class Addresses:
             elif name not in self._chosen:
                 taken = {address_of(chosen)[1] for chosen in self._chosen.values()}
                 self._chosen[name] = f"{HOST}:{self._free_port(ports | taken)}"
-            found[name] = self._chosen[name]
-        return found
+            addresses[name] = self._chosen[name]
+        return addresses
 
     def write(self) -> list[str]:
-        """Write the files for Prometheus; give lines that say how to use them."""
+        """Write the Prometheus files, and return usage hints to print."""
         targets = [
             {"targets": [address], "labels": {"instance": name}}
             for name, address in sorted(self._chosen.items())
@@ -73,17 +73,19 @@ class Addresses:
         }
         for name, text in files.items():
             write_whole(self._state / name, text.encode(), mode=0o644)
-        silent = [name for name, address in sorted(self._chosen.items()) if not _answers(address)]
-        said = [f"watch: prometheus --config.file={typed(self._state / CONFIGURATION)}"]
+        silent = [
+            name for name, address in sorted(self._chosen.items()) if not _is_listening(address)
+        ]
+        lines = [f"watch: prometheus --config.file={typed(self._state / CONFIGURATION)}"]
         if silent:
-            said.append(
-                f"! {', '.join(silent)} ran before and without metrics: cfs down, then "
+            lines.append(
+                f"! {', '.join(silent)} already ran without metrics: run cfs down, then "
                 "cfs up --metrics"
             )
-        return said
+        return lines
 
 
-def _answers(address: str) -> bool:
+def _is_listening(address: str) -> bool:
     host, port = address_of(address)
     try:
         socket.create_connection((host or HOST, port), ANSWER_S).close()

@@ -1,4 +1,4 @@
-"""Gives the cluster some time to get over what would have a command refused."""
+"""Polls the cluster while a transient condition would make a command fail."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ _T = TypeVar("_T")
 PAUSE_S = 0.5
 
 
-def ask_while(ask: Callable[[], _T], waits: Callable[[_T], bool], most_s: float) -> _T:
-    """Give the first answer that is no reason to wait; after `most_s`, whatever it is."""
-    until = time.monotonic() + most_s
-    while waits(answer := ask()) and time.monotonic() < until:
+def ask_while(query: Callable[[], _T], should_wait: Callable[[_T], bool], timeout_s: float) -> _T:
+    """Repeat a query while `should_wait` is true, up to `timeout_s`; return the last result."""
+    until = time.monotonic() + timeout_s
+    while should_wait(result := query()) and time.monotonic() < until:
         time.sleep(PAUSE_S)
-    return answer
+    return result

@@ -1,18 +1,19 @@
-"""What `cfs` offers to those who type it and to programs: `offers.txt`, one line an offer.
+"""Checks the public interface of `cfs` against `offers.txt`, which has one promise per line.
 
-    cfs node join                         the command is there
-    cfs node join --port INTEGER          it takes this option; TEXT may be anything
-    cfs node join --name TEXT needed      and does not work without
+    cfs node join                         the command exists
+    cfs node join --port INTEGER          it takes this option; TEXT accepts any value
+    cfs node join --name TEXT needed      the option is required
     cfs admin events --limit = -n         two names of one option
-    cfs admin events --limit else 50      what counts when it is left away
-    cfs clone SOURCE is 1 needed          an argument, by its place; with `...` it may come again
-    cfs status --json: nodes[].name text  a field of the answer
-    cfs clone --json: event started       the same, and this value of it
-    exit 4 DeadlineExceeded               how a command ends that fails so
-    files.read LENGTH is 3 needed         the same of what `open_files` gives to Python
+    cfs admin events --limit else 50      the default value
+    cfs clone SOURCE is 1 needed          an argument and its position; `...` means repeatable
+    cfs status --json: nodes[].name text  a field of the JSON output
+    cfs clone --json: event started       a field and one of its values
+    exit 4 DeadlineExceeded               the exit code for this error
+    files.read LENGTH is 3 needed         a parameter in the Python API of `open_files`
 
-What is offered may grow, and its old line stays true: what was needed may be left away, a number
-become a text, what was null have a value. So `make offers` adds lines, or has one say more.
+The interface may grow as long as each old line stays true: a required option may become optional, a
+number may become text, and a null field may get a value. `make offers` therefore only adds or
+widens lines.
 """
 
 from __future__ import annotations
@@ -39,44 +40,47 @@ ANSWER = " --json: "
 NEEDED = " needed"
 NULL = " null"
 KINDS = ("INTEGER", "NUMBER", "TEXT")
-"""What an option takes; one that takes the later takes those before it, too."""
+"""Option value types, narrowest first; each also accepts the earlier ones."""
 _WIDEST = {"int": 1, "int range": 1, "float": 2}
 _KEYED_BY_DATA = {"counters", "nodes", "slow"}
-"""Fields with names as keys; where keys are numbers, it is seen."""
+"""JSON fields whose keys are data; numeric keys are detected automatically."""
 
 Offer = tuple[str, ...]
-"""A line, and the lesser lines that are true with it."""
+"""A line of `offers.txt`, followed by the weaker lines that it implies."""
 
 
 def check(offers: Iterable[Offer], command: str = "") -> None:
-    """Fail unless all that was offered is: by the command line, or in the answers of a command.
+    """Fail if a recorded promise about the CLI, or about `command`'s JSON, is broken.
 
-    `make offers` has what is new kept.
+    Under `make offers`, new lines are recorded.
     """
     offered, lines = list(offers), _recorded()
     promised = {line for line in lines if _subject(line) == command}
     wrong = broken(offered, promised)
     if wrong:
-        raise AssertionError("\n".join(["no more as it was offered:", *wrong]))
+        raise AssertionError("\n".join(["incompatible interface changes:", *wrong]))
     if os.environ.get(ADD):
         lines -= {lesser for offer in offered for lesser in offer[1:]}
-        lines = _telling(lines | {offer[0] for offer in offered})
+        lines = _without_redundant_nulls(lines | {offer[0] for offer in offered})
         FILE.write_text("".join(f"{line}\n" for line in sorted(lines)))
 
 
-def check_answers(command: str, *said: str) -> None:
-    """Do the same for what a command said with `--json`: one value, or one a line."""
-    check(((f"{command}{ANSWER}{field}",) for text in said for field in _told(text)), command)
+def check_answers(command: str, *outputs: str) -> None:
+    """Check a command's `--json` output, one value or one per line, against `offers.txt`."""
+    check(
+        ((f"{command}{ANSWER}{field}",) for text in outputs for field in _output_fields(text)),
+        command,
+    )
 
 
 def command_of(words: Iterable[Any]) -> str:
-    """Name the command that somebody types, of those that take `--json`."""
+    """Return the name of the JSON-capable command that an argument list invokes."""
     line = f"cfs {' '.join(map(str, words))} "
     return next(name for name in _taking_json(_recorded()) if line.startswith(f"{name} "))
 
 
 def answering() -> set[str]:
-    """Name the commands whose answers are known; for `make offers`, all that take `--json`."""
+    """Return the commands with recorded JSON fields; under `make offers`, all with `--json`."""
     if os.environ.get(ADD):
         return _taking_json({offer[0] for offer in of_commands()})
     return {_subject(line) for line in _recorded()} - {""}
@@ -91,7 +95,7 @@ def _recorded() -> set[str]:
 
 
 def of_commands() -> Iterator[Offer]:
-    """Yield what the command line offers."""
+    """Yield the interface lines of all commands and exit codes."""
     yield from of_command(typer.main.get_command(tree()), "cfs")
     failures = [CfsError]
     for failure in failures:
@@ -101,24 +105,26 @@ def of_commands() -> Iterator[Offer]:
             "cfs.fs.node.processes",
             "cfs.fs.node.quantity",
         }
-        if public:  # others that happen to be read are told as these
+        if public:  # other imported subclasses are not part of the interface
             yield (f"exit {exit_code_of(failure.__new__(failure))} {failure.__name__}",)
 
 
 def of_functions() -> Iterator[Offer]:
-    """Yield what a program may await of what `open_files` gives it."""
+    """Yield the interface lines of the coroutine methods of `Files`."""
     ports = ("pool", "view", "uploader", "fetcher", "clock")
     files = Files(**{port: MagicMock() for port in ports}, name="a")
     for name, function in inspect.getmembers(files, inspect.iscoroutinefunction):
         yield (f"files.{name}",)
-        for place, one in enumerate(inspect.signature(function).parameters.values(), 1):
-            places = (f" is {place}", "") if one.kind is one.POSITIONAL_OR_KEYWORD else ("",)
-            needed = (NEEDED,) if one.default is one.empty else ("", NEEDED)
-            yield _each((f"files.{name} {one.name.upper()}",), places, needed)
+        for place, parameter in enumerate(inspect.signature(function).parameters.values(), 1):
+            places = (
+                (f" is {place}", "") if parameter.kind is parameter.POSITIONAL_OR_KEYWORD else ("",)
+            )
+            needed = (NEEDED,) if parameter.default is parameter.empty else ("", NEEDED)
+            yield _combinations((f"files.{name} {parameter.name.upper()}",), places, needed)
 
 
 def of_command(command: Any, name: str) -> Iterator[Offer]:
-    """Yield what a command offers, and those below it."""
+    """Yield the interface lines of a command and its subcommands."""
     yield (name,)
     place = 0
     for parameter in command.params:
@@ -126,34 +132,39 @@ def of_command(command: Any, name: str) -> Iterator[Offer]:
         if parameter.param_type_name == "argument":
             place += 1
             again = ("...", "") if parameter.nargs < 0 else ("",)
-            yield _each((f"{name} {parameter.name.upper()}",), again, (f" is {place}",), needed)
+            yield _combinations(
+                (f"{name} {parameter.name.upper()}",), again, (f" is {place}",), needed
+            )
             continue
         for names in map(sorted, (parameter.opts, parameter.secondary_opts)):
-            yield from ((f"{name} {one} = {other}",) for one, other in combinations(names, 2))
-            yield from (_each((f"{name} {one}",), _taken(parameter), needed) for one in names)
+            yield from ((f"{name} {flag} = {other}",) for flag, other in combinations(names, 2))
+            yield from (
+                _combinations((f"{name} {flag}",), _value_types(parameter), needed)
+                for flag in names
+            )
         if parameter.show_default is True and parameter.default not in (None, "", False):
             yield (f"{name} {parameter.opts[0]} else {parameter.default}",)
     for word, below in getattr(command, "commands", {}).items():
         yield from of_command(below, f"{name} {word}")
 
 
-def _taken(option: Any) -> Offer:
+def _value_types(option: Any) -> Offer:
     if option.is_flag:
         return ("",)
     kinds = tuple(reversed(KINDS[: _WIDEST.get(option.type.name)]))
-    return _each((" ",), kinds, ("...", "") if option.multiple else ("",))
+    return _combinations((" ",), kinds, ("...", "") if option.multiple else ("",))
 
 
-def _each(*parts: Offer) -> Offer:
-    """Put parts together in every way; first, the first of each."""
+def _combinations(*parts: Offer) -> Offer:
+    """Return every concatenation of one alternative per part, the strongest first."""
     return tuple(map("".join, product(*parts)))
 
 
-def _told(said: str) -> Iterator[str]:
+def _output_fields(output: str) -> Iterator[str]:
     try:
-        yield from _fields(json.loads(said))
+        yield from _fields(json.loads(output))
     except json.JSONDecodeError:
-        for line in said.splitlines():
+        for line in output.splitlines():
             yield from _fields(json.loads(line))
 
 
@@ -161,14 +172,14 @@ def _fields(value: Any, name: str = "") -> Iterator[str]:
     match value:
         case dict(inner) if inner:
             by_data = name.rpartition(".")[2] in _KEYED_BY_DATA
-            for key, one in inner.items():
+            for key, item in inner.items():
                 shown = "*" if by_data or key.isdecimal() else key
-                yield from _fields(one, f"{name}.{shown}".lstrip("."))
+                yield from _fields(item, f"{name}.{shown}".lstrip("."))
         case list(inner) if inner:
-            for one in inner:
-                yield from _fields(one, f"{name}[]")
+            for item in inner:
+                yield from _fields(item, f"{name}[]")
         case "progress" if name == "event":
-            pass  # a job may be over before anybody looks
+            pass  # a job may finish before the first poll
         case str() if name == "event":
             yield f"event {value}"
         case bool():
@@ -182,36 +193,38 @@ def _fields(value: Any, name: str = "") -> Iterator[str]:
 
 
 def broken(offers: Iterable[Offer], promised: Iterable[str]) -> list[str]:
-    """Give what was promised and is not offered, and what an old command newly needs."""
+    """Return the broken promises, including newly required parameters of old commands."""
     offered, old = list(offers), set(promised)
-    lines = _telling({line for offer in offered for line in offer})
-    gone = {one for one in old - lines if not _more(one, lines)}
-    gone -= {one for empty in lines if empty.endswith(NULL) for one in _more(empty, gone)}
+    lines = _without_redundant_nulls({line for offer in offered for line in offer})
+    gone = {item for item in old - lines if not _refinements(item, lines)}
+    gone -= {item for empty in lines if empty.endswith(NULL) for item in _refinements(empty, gone)}
     return sorted(gone) + [
         f"{line}, newly"
         for line, *_ in offered
-        if line.endswith(NEEDED) and line not in old and _of_whom(line) in old
+        if line.endswith(NEEDED) and line not in old and _owner(line) in old
     ]
 
 
-def _telling(lines: set[str]) -> set[str]:
-    """Leave out that a field was empty where it had a value, too."""
-    return {line for line in lines if not _more(line, lines)}
+def _without_redundant_nulls(lines: set[str]) -> set[str]:
+    """Drop the `null` line of each JSON field that was also seen with a value."""
+    return {line for line in lines if not _refinements(line, lines)}
 
 
-def _more(line: str, lines: set[str]) -> set[str]:
-    """Give what else is said of a field that a line has empty."""
+def _refinements(line: str, lines: set[str]) -> set[str]:
+    """Return the other lines about the JSON field that a `null` line names."""
     if not line.endswith(NULL):
         return set()
     name = line.removesuffix(NULL)
-    return {one for one in lines - {line} if one.startswith((f"{name} ", f"{name}.", f"{name}["))}
+    return {
+        item for item in lines - {line} if item.startswith((f"{name} ", f"{name}.", f"{name}["))
+    }
 
 
 def _subject(line: str) -> str:
-    """Give whose answers a line is about; empty: it is about the command line."""
+    """Return the command whose JSON output a line describes, or "" for other lines."""
     command, about, _ = line.partition(ANSWER)
     return command if about else ""
 
 
-def _of_whom(line: str) -> str:
+def _owner(line: str) -> str:
     return re.split(r" (?=-|[A-Z])", line)[0]

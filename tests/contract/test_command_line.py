@@ -1,4 +1,4 @@
-"""What `cfs` offered once it still offers: see `offers`."""
+"""The public interface of `cfs` stays backward compatible; see `offers`."""
 
 from itertools import chain
 
@@ -9,32 +9,34 @@ from tests.contract import offers
 from tests.contract.offers import broken
 
 
-def test_what_was_offered_still_is():
+def test_the_recorded_interface_is_still_supported():
     offers.check(chain(offers.of_commands(), offers.of_functions()))
 
 
-def test_an_option_may_come_to_take_more():
+def test_an_option_may_be_widened():
     def before(count: int = typer.Option()):
         pass
 
     def after(count: str = typer.Option("1")):
         pass
 
-    old, new = (list(offers.of_command(made(one), "cfs x")) for one in (before, after))
+    old, new = (
+        list(offers.of_command(as_command(function), "cfs x")) for function in (before, after)
+    )
     assert broken(new, lines(old)) == []
     assert broken(old, lines(new)) == [
         "cfs x --count TEXT", "cfs x --count else 1", "cfs x --count INTEGER needed, newly",
     ]  # fmt: skip
 
 
-def made(function):
+def as_command(function):
     app = typer.Typer(add_completion=False)
     app.command()(function)
     return typer.main.get_command(app)
 
 
-def lines(found):
-    return [offer[0] for offer in found]
+def lines(entries):
+    return [offer[0] for offer in entries]
 
 
 @pytest.mark.parametrize(
@@ -49,5 +51,5 @@ def lines(found):
         ("x: a[].b text", "x: a null, x: a[].c text", ["x: a[].b text"]),
     ],
 )
-def test_what_is_no_addition_is_named(before, now, wrong):
+def test_incompatible_changes_are_reported(before, now, wrong):
     assert broken([(line,) for line in now.split(", ")], before.split(", ")) == wrong

@@ -1,4 +1,4 @@
-"""The data path over real storage services (disks in memory): what the twin promises holds."""
+"""The client data path against real storage services with in-memory disks."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.store.service import DiskPlace, StorageService
 
 
-class _Outside:
-    """Clock, entropy and threads."""
+class _FakePorts:
+    """A deterministic stand-in for the clock, entropy source and thread pool."""
 
     def __init__(self) -> None:
         self._rng = random.Random(4)
@@ -35,7 +35,7 @@ class _Outside:
 
 
 class _Storage:
-    """Three storage services behind the pool's one call."""
+    """A fake connection pool that calls three storage services directly."""
 
     def __init__(self) -> None:
         self.map = ClusterMap(
@@ -62,7 +62,7 @@ class _Storage:
             placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)),
         )
         self.down: set[int] = set()
-        outside = _Outside()
+        outside = _FakePorts()
         self.services = {
             n: StorageService(
                 node_id=n,
@@ -99,7 +99,7 @@ def test_write_dedupe_and_read_through_the_loss_of_each_node() -> None:
     storage = _Storage()
     data = random.Random(1).randbytes(700_000)
     sealer = Sealer({1: bytes(32)}, 1)
-    threads = _Outside()
+    threads = _FakePorts()
 
     async def refresh() -> None:
         await trio.lowlevel.checkpoint()

@@ -1,4 +1,4 @@
-"""One suite for every implementation of the disk port, and what only the memory twin can do."""
+"""The contract suite for all disk implementations, and in-memory fault injection."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 
 @pytest.fixture(params=["real", "memory"])
 def directory(request, tmp_path: Path):
-    made = RealDirectory(tmp_path / "a" / "b") if request.param == "real" else MemoryDirectory()
-    yield made
-    made.close()
+    instance = RealDirectory(tmp_path / "a" / "b") if request.param == "real" else MemoryDirectory()
+    yield instance
+    instance.close()
 
 
 def test_implementations_match_the_port(tmp_path: Path):
@@ -145,8 +145,10 @@ def test_real_directory_is_locked_for_one_process(tmp_path: Path):
     )
     command = [sys.executable, "-c", script, str(tmp_path)]
     root = Path(__file__).parents[2]
-    said = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True, cwd=root)
-    assert "in use by another process" in said.stdout
+    result = subprocess.run(
+        command, capture_output=True, text=True, timeout=30, check=True, cwd=root
+    )
+    assert "in use by another process" in result.stdout
     with pytest.raises(Refused):
         RealDirectory(tmp_path)
     first.close()
@@ -161,7 +163,7 @@ def test_real_directory_removes_unfinished_files_and_hides_directories(tmp_path:
     assert not (tmp_path / ".cfs-tmp-id").exists()
 
 
-def test_real_append_goes_on_after_short_writes(tmp_path: Path, monkeypatch):
+def test_real_append_continues_after_short_writes(tmp_path: Path, monkeypatch):
     file = RealDirectory(tmp_path).open("log", create=True)
     assert isinstance(file, RealFile)
     whole = os.writev
@@ -175,7 +177,7 @@ def test_real_append_goes_on_after_short_writes(tmp_path: Path, monkeypatch):
     assert file.pread(0, 99) == b"abcdefghijklm"
 
 
-def test_real_files_read_at_once_what_is_cached(tmp_path: Path):
+def test_real_files_read_cached_data_without_blocking(tmp_path: Path):
     file = RealDirectory(tmp_path).open("log", create=True)
     file.append([b"x" * 9000])
     file.sync()
@@ -186,19 +188,19 @@ def test_real_files_read_at_once_what_is_cached(tmp_path: Path):
     assert file.pread(5, 100) == b"x" * 100
 
 
-# --- a disk that fails a sync, as Linux tells of it -----------------------------------------------
+# --- sync failures, as Linux reports them
 
 
 class FailingDisk:
-    """An ext4 whose device has no room below it: what is written back fails with EIO, or ENOSPC."""
+    """An ext4 on a sparse loop device, whose write-back can fail with EIO or ENOSPC."""
 
     def __init__(self, path: Path) -> None:
         self._below, self._disk = path / "below", path / "disk"
         self._filling = self._below / "filling"
         self._mounted: list[Path] = []
         self._loop = ""
-        for each in (self._below, self._disk):
-            each.mkdir()
+        for directory in (self._below, self._disk):
+            directory.mkdir()
 
     def __enter__(self) -> RealDirectory:
         try:
@@ -216,17 +218,17 @@ class FailingDisk:
         _run("fallocate", "-l", "32M", image)
         self._loop = _run("losetup", "--find", "--show", image)
         self._mount(self._loop, self._disk)
-        _run("fstrim", self._disk)  # only what is free lacks room: the file system itself goes on
+        _run("fstrim", self._disk)  # only free blocks lose their backing, so ext4 keeps working
         self.directory = RealDirectory(self._disk / "files")
 
     def fail(self) -> None:
-        """Leave no room below."""
+        """Fill the backing file system, so that write-back fails."""
         with self._filling.open("wb", buffering=0) as file, contextlib.suppress(OSError):
             while file.write(bytes(1 << 16)):
                 pass
 
     def heal(self) -> None:
-        """Make room again."""
+        """Free the space in the backing file system again."""
         self._filling.unlink()
 
     def __exit__(self, *_: object) -> None:
@@ -243,7 +245,7 @@ class FailingDisk:
 
 
 class FailingMemory:
-    """The same of the memory twin."""
+    """An in-memory directory whose syncs can be made to fail."""
 
     def __init__(self, _path: Path) -> None:
         self.directory = MemoryDirectory()
@@ -280,7 +282,7 @@ def failing(request, tmp_path: Path):
         yield disk
 
 
-def test_a_failed_sync_is_told_once_and_leaves_in_memory_what_the_disk_lacks(failing):
+def test_a_failed_sync_is_reported_once_and_leaves_unwritten_data_in_the_cache(failing):
     directory = failing.directory
     file = directory.open("log", create=True)
     safe, lost = b"a" * 5000, b"b" * (1 << 20)
@@ -292,7 +294,7 @@ def test_a_failed_sync_is_told_once_and_leaves_in_memory_what_the_disk_lacks(fai
     with pytest.raises(OSError, match=r"Input/output|No space"):
         file.sync()
     failing.heal()
-    file.sync()  # says nothing of it any more
+    file.sync()  # the error is not reported again
     assert file.pread(0, 1 << 21) == safe + lost
     again = directory.open("log")
     assert again.pread(0, 1 << 21) == safe + lost
@@ -315,8 +317,8 @@ def test_a_failed_sync_is_told_once_and_leaves_in_memory_what_the_disk_lacks(fai
 
 def test_a_log_acknowledges_nothing_on_top_of_a_failed_sync(failing):
     def entries(first: int, count: int, size: int) -> Record:
-        made = (Entry(i, 1, EntryKind.COMMAND, bytes(size)) for i in range(first, first + count))
-        return Record(Kind.ENTRIES, 1, tuple(made))
+        batch = (Entry(i, 1, EntryKind.COMMAND, bytes(size)) for i in range(first, first + count))
+        return Record(Kind.ENTRIES, 1, tuple(batch))
 
     def last(log: Wal) -> int:
         return log.replayed[1].entries[-1].index
@@ -416,7 +418,7 @@ def test_a_full_directory_takes_what_fits_then_raises():
     assert directory.usage() == (3 * BLOCK, 2 * BLOCK)
 
 
-def test_what_a_failed_sync_lost_is_read_until_it_is_evicted():
+def test_data_lost_by_a_failed_sync_is_readable_until_evicted():
     for end in ("forget", "crash"):
         directory = MemoryDirectory()
         directory.write_whole("log", b"safe")
@@ -435,7 +437,7 @@ def test_what_a_failed_sync_lost_is_read_until_it_is_evicted():
         assert directory.open("log").pread(0, 99) == b"safe\0\0\0\0more"
 
 
-def test_flip_damages_one_bit_for_good():
+def test_flip_damages_one_bit_permanently():
     directory = MemoryDirectory()
     directory.write_whole("id", b"\0\0")
     directory.flip("id", 1, 0x80)

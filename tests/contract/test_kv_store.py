@@ -23,9 +23,9 @@ MAKERS: dict[str, Maker] = {
 
 @pytest.fixture(params=sorted(MAKERS))
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    made = MAKERS[request.param](tmp_path)
-    yield made
-    made.close()
+    instance = MAKERS[request.param](tmp_path)
+    yield instance
+    instance.close()
 
 
 def test_absent_key_is_none(store: Store) -> None:

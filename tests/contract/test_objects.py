@@ -1,4 +1,4 @@
-"""Places for backups keep the same promises: a directory, and a bucket of a real S3 server."""
+"""The contract suite for backup stores: a directory, and a bucket on a real S3 server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cfs.fs.backup.s3 import Account, Bucket
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Start an S3 server with one bucket; give its address."""
+    """Start an S3 server with one bucket; return itsaddress."""
     data = tmp_path_factory.mktemp("s3")
     (data / "bucket").mkdir()
     port = free_port()
@@ -49,14 +49,14 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> Objects:
     return Bucket("bucket", "part/of it" * (request.param == "bucket"), account)
 
 
-def test_what_is_put_is_there_whole_and_replaced_whole(place: Objects) -> None:
+def test_objects_are_stored_and_replaced_completely(place: Objects) -> None:
     for data in (b"", b"x", bytes(range(256)) * 9000):
         place.put("pieces/ab/abcd", data)
         assert place.get("pieces/ab/abcd") == data
         assert place.has("pieces/ab/abcd")
 
 
-def test_what_is_not_there_is_said_to_be(place: Objects) -> None:
+def test_a_missing_object_is_reported_as_missing(place: Objects) -> None:
     assert not place.has("pieces/no")
     with pytest.raises(NotFound, match="pieces/no"):
         place.get("pieces/no")

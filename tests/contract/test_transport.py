@@ -1,4 +1,4 @@
-"""The transport port: one suite for TLS on loopback and its twin in memory."""
+"""The contract suite for transports: TLS on loopback, and the in-memory implementation."""
 
 import time
 
@@ -160,7 +160,7 @@ def test_close_wakes_the_own_reader(make):
     with_pair(make, story)
 
 
-def test_sending_to_one_who_left_fails(make):
+def test_sending_to_a_closed_peer_fails(make):
     async def story(client, server):
         server.close()
         with pytest.raises(Unavailable):
@@ -169,7 +169,7 @@ def test_sending_to_one_who_left_fails(make):
     with_pair(make, story)
 
 
-def test_nobody_listens(make):
+def test_connecting_to_a_closed_port_fails(make):
     async def main():
         listener = await make("meta", "m1").listen(HOST, 0)
         port = listener.port

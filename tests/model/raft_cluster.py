@@ -1,4 +1,4 @@
-"""A Raft group on virtual time: disks that lose what is not saved, a network that misbehaves.
+"""A simulated Raft group on virtual time, with crashing disks and a faulty network.
 
 Everything follows from one seed. The checkers run at every step and raise `AssertionError`:
 
@@ -7,7 +7,7 @@ Everything follows from one seed. The checkers run at every step and raise `Asse
 * leader completeness: a new leader holds all that was committed in earlier terms
 * durability: what a leader commits is on the disks of a quorum at that moment
 * state-machine safety: every replica applies the same entry at an index, in order, once
-* leases: when a leader says earlier leaders' leases were over, none held later, but for drift
+* leases: no earlier leader's lease outlasts the end that a new leader assumes, except by drift
 * reads: a read's index is not below anything that was committed when it was asked
 """
 
@@ -36,13 +36,13 @@ SETTINGS = Settings(
 )
 
 
-class _DoubtEnds:
-    """Stands among effects for the record that a replica no longer doubts its log."""
+class _RecoveryEnds:
+    """A pseudo-effect for the log record that marks a replica's recovery as finished."""
 
 
 @dataclass
 class Disk:
-    """What survives a crash."""
+    """The durable state of a replica, which survives a crash."""
 
     base: m.SnapshotMeta
     state: m.HardState = field(default_factory=m.HardState)
@@ -52,7 +52,7 @@ class Disk:
     before: deque[tuple[m.HardState, list[m.Entry]]] = field(
         default_factory=lambda: deque(maxlen=4)
     )
-    """What was there before each of the last saves: a tail may take them, votes and all."""
+    """The state before each recent save, to which a torn tail can revert, votes included."""
 
     def lose(self, count: int) -> bool:
         """Undo up to `count` saves, acknowledged or not, but nothing that is applied."""
@@ -95,15 +95,15 @@ class Node:
         self.disk = disk
         self.incarnation = 0
         self.up = False
-        self.led = False
+        self.was_leader = False
         self.doubtful = False
         self.new = not disk.base.config.voters
-        """It began with nothing, and its doubt has not ended since."""
+        """Whether the replica started empty and has not finished recovering."""
         self.lost = False
-        """A tail was lost that may have been acknowledged, and the doubt has not ended since."""
+        """Whether the replica lost possibly acknowledged entries and is still recovering."""
         self.stalled_until = 0
         self.hung = False
-        """Its disk stands still."""
+        """Whether the replica's disk has stopped completing writes."""
         self.lease_seen = -1.0
         """Latest true time at which this node knew that its lease held."""
         self.clock_offset = cluster.random.randrange(0, 100_000)
@@ -120,7 +120,7 @@ class Node:
         self.ticked_ms = self.clock_offset
         self.inbox: list[m.Event] = []
         self.turn_due = False
-        self.saves: list[tuple[m.Save, list[m.Effect | _DoubtEnds]]] = []
+        self.saves: list[tuple[m.Save, list[m.Effect | _RecoveryEnds]]] = []
         self.save_free_at = 0
         self.last_leader_term = 0
         self.applied, self.digest = disk.applied, disk.digest
@@ -136,11 +136,11 @@ class Node:
             doubtful=self.doubtful,
             new=self.new,
         )
-        self.config, self.led = self.machine.config, False
+        self.config, self.was_leader = self.machine.config, False
         cluster.at(0, self.tick, self.incarnation)
 
     def crash(self) -> None:
-        """Lose everything but a random prefix of the saves under way."""
+        """Crash the replica, persisting only a random prefix of the in-flight saves."""
         self.up = False
         for save, _ in self.saves[: self.cluster.random.randint(0, len(self.saves))]:
             self.disk.save(save)
@@ -148,7 +148,7 @@ class Node:
         self.saves = []
 
     def replace(self) -> None:
-        """Be removed, and made anew: its host knows nothing of the one before."""
+        """Replace the replica with an empty one that has no memory of its predecessor."""
         self.up = False
         self.saves = []
         self.disk = Disk(m.SnapshotMeta(index=0, term=0, config=m.Config()))
@@ -156,7 +156,7 @@ class Node:
         self.start()
 
     def tear(self, saves: int) -> None:
-        """Tear the tail of a crashed node's log: doubt, and `saves` durable saves gone."""
+        """Simulate a torn log tail: lose `saves` durable saves and start in recovery."""
         self.doubtful = True
         self.lost = self.disk.lose(saves) or self.lost
 
@@ -217,9 +217,9 @@ class Node:
                 self.perform(effect)
         if (self.doubtful or self.new) and not self.machine.doubtful:
             if self.saves:
-                self.saves[-1][1].append(_DoubtEnds())
+                self.saves[-1][1].append(_RecoveryEnds())
             else:
-                self.perform(_DoubtEnds())
+                self.perform(_RecoveryEnds())
         cluster.check_step(self)
 
     def saved(self, incarnation: int) -> None:
@@ -235,10 +235,10 @@ class Node:
             self.perform(effect)
         self.give(m.Saved(number=save.number))
 
-    def perform(self, effect: m.Effect | _DoubtEnds) -> None:
+    def perform(self, effect: m.Effect | _RecoveryEnds) -> None:
         cluster = self.cluster
         match effect:
-            case _DoubtEnds():
+            case _RecoveryEnds():
                 self.doubtful = self.lost = self.new = False
             case m.Send(message=message):
                 cluster.send(self, m.decode(m.encode(message)))
@@ -299,7 +299,7 @@ class Node:
 
 
 class Cluster:
-    """Nodes, their network, and what the checkers remember."""
+    """The simulated nodes, their network, and the history that the checkers need."""
 
     def __init__(
         self,
@@ -366,7 +366,7 @@ class Cluster:
             self.run(10)
         return True
 
-    def trace(self, node: Node, effect: m.Effect | _DoubtEnds) -> None:
+    def trace(self, node: Node, effect: m.Effect | _RecoveryEnds) -> None:
         if self.traces is not None:
             self.traces.append(f"{self.now} n{node.number} {effect}")
 
@@ -427,9 +427,9 @@ class Cluster:
     # --- clients ---
 
     def leader(self) -> Node | None:
-        """The leader of the highest term, if one thinks so."""
-        found = [n for n in self.nodes.values() if n.up and n.machine.role == "leader"]
-        return max(found, key=lambda n: n.machine.term, default=None)
+        """Return the node that considers itself leader in the highest term, if any."""
+        leaders = [n for n in self.nodes.values() if n.up and n.machine.role == "leader"]
+        return max(leaders, key=lambda n: n.machine.term, default=None)
 
     def propose(self, node: Node, data: bytes) -> int:
         self._token += 1
@@ -457,8 +457,8 @@ class Cluster:
     # --- checkers ---
 
     def check_leader(self, node: Node, term: int) -> None:
-        who = (node.number, node.incarnation)
-        assert self.leaders.setdefault(term, who) == who, f"two leaders in term {term}"
+        identity = (node.number, node.incarnation)
+        assert self.leaders.setdefault(term, identity) == identity, f"two leaders in term {term}"
 
     def check_step(self, node: Node) -> None:
         machine = node.machine
@@ -478,10 +478,10 @@ class Cluster:
                     assert index <= machine.last_index, f"leader lacks committed {index}"
                     assert machine.meta_at(index).term == term, f"leader lost committed {index}"
         commit = machine.commit
-        if (leads or node.led) and commit > self.commit_max:
+        if (leads or node.was_leader) and commit > self.commit_max:
             self._check_committed(node, commit)
             self.commit_max = commit
-        node.config, node.led = machine.config, leads
+        node.config, node.was_leader = machine.config, leads
 
     def _check_committed(self, node: Node, commit: int) -> None:
         machine = node.machine
@@ -511,11 +511,11 @@ class Cluster:
         for entry in disk.entries[-8:]:
             before = disk.term_at(entry.index - 1)
             assert before is not None
-            known = self.contents.setdefault((entry.index, entry.term), (entry, before))
-            assert known == (entry, before), f"logs differ at {entry.index}, term {entry.term}"
+            first = self.contents.setdefault((entry.index, entry.term), (entry, before))
+            assert first == (entry, before), f"logs differ at {entry.index}, term {entry.term}"
 
     def check_applied(self, node: Node, entry: m.Entry) -> None:
-        known = self.applied.setdefault(entry.index, entry)
-        assert known == entry, f"applied differently at {entry.index}"
+        first = self.applied.setdefault(entry.index, entry)
+        assert first == entry, f"applied differently at {entry.index}"
         digest = self.digests.setdefault(entry.index, node.digest)
         assert digest == node.digest, f"states differ at {entry.index}"

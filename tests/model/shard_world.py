@@ -1,4 +1,4 @@
-"""A world of shards in memory, and the invariants every one of them keeps after any history."""
+"""In-memory metadata shards, and checks of the invariants that they must always keep."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ REG, DIR, LNK = stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK
 
 
 class World:
-    """Shards `0..count-1`, each applied at once; every entry crosses its encoding."""
+    """In-memory shards that apply commands immediately, round-tripping each encoding."""
 
     def __init__(self, count: int = 1, site: int = 0) -> None:
         self.kvs = [MemoryStore() for _ in range(count)]
@@ -56,14 +56,14 @@ class World:
         return results
 
     def one(self, shard: int, command: Command) -> Any:
-        """Apply one command; raise what it failed with."""
+        """Apply one command to a shard, and raise its error if it fails."""
         result = self.apply(shard, command)[0]
         if isinstance(result, Failed):
             raise from_wire(result.error)
         return result
 
     def ops(self, *ops: ClientOp, shard: int = 0, session: int = SESSION) -> list[OpResult]:
-        """Apply operations under the next numbers; those refused for now do not use theirs up."""
+        """Apply client operations with the next sequence numbers; retryable refusals use none."""
         first = self.seqs[shard, session] + 1
         command = ClientOps(session=session, first_seq=first, acked=first, ops=ops)
         results: list[OpResult] = self.apply(shard, command)[0]
@@ -102,7 +102,7 @@ def chunk(
 
 
 def inline(offset: int, length: int, label: int, *, skip: int = 0) -> Extent:
-    """Make an inline extent, its sealed bytes telling the label."""
+    """Create an inline extent whose fake ciphertext contains the label."""
     return Extent(
         offset=offset,
         length=length,
@@ -116,7 +116,7 @@ def inline(offset: int, length: int, label: int, *, skip: int = 0) -> Extent:
 
 
 def labels(extents: tuple[Extent, ...]) -> list[tuple[int, int] | None]:
-    """Spell extents out, byte by byte."""
+    """Expand extents to one (label, offset) pair per byte, with None for holes."""
     out: list[tuple[int, int] | None] = []
     for extent in extents:
         if extent.kind is ExtentKind.HOLE:
@@ -149,24 +149,24 @@ def check(world: World, *, unlocked: bool = True) -> None:
 def _check_tree(inodes: dict[int, r.Inode], names: dict[int, list[tuple[int, int]]]) -> None:
     entries: Counter[int] = Counter()
     subdirectories: Counter[int] = Counter()
-    for ino, found in names.items():
+    for ino, links in names.items():
         assert ino in inodes, f"entry of a missing inode {ino}"
-        for parent, kind in found:
+        for parent, kind in links:
             assert kind == stat.S_IFMT(inodes[ino].mode)
             entries[parent] += 1
             subdirectories[parent] += kind == DIR
     for ino, inode in inodes.items():
-        found = names.get(ino, [])
+        links = names.get(ino, [])
         if not stat.S_ISDIR(inode.mode):
-            assert inode.nlink == len(found), (ino, inode, found)
+            assert inode.nlink == len(links), (ino, inode, links)
             continue
         assert inode.size == entries[ino], (ino, inode.size, entries[ino])
         if not inode.nlink:
-            assert not found
+            assert not links
             assert not entries[ino]
             continue
         assert inode.nlink == 2 + subdirectories[ino], (ino, inode.nlink, subdirectories[ino])
-        assert [p for p, _ in found] == ([] if ino == ROOT_INO else [inode.parent])
+        assert [p for p, _ in links] == ([] if ino == ROOT_INO else [inode.parent])
         seen = set()
         while ino != ROOT_INO:
             assert ino not in seen, f"a cycle through {sorted(seen)}"
@@ -259,43 +259,43 @@ def _check_shard(kv: MemoryStore, inodes: dict[int, r.Inode], *, unlocked: bool)
 
 
 def live_chunks(kv: MemoryStore, work_max: int, *segments: bytes) -> dict[bytes, set[int]]:
-    """Go through all answers to `Live`; give where the chunks begin that it names, by segment.
+    """Page through a `Live` query, and return the live chunk offsets of each segment.
 
-    A segment that is well used is only named: -1.
+    A segment that is mostly live is reported without offsets, as -1.
     """
-    found: dict[bytes, set[int]] = defaultdict(set)
-    asked = live.Live(segments=segments)
+    offsets: dict[bytes, set[int]] = defaultdict(set)
+    request = live.Live(segments=segments)
     while True:
-        reply = live.live_page(kv, asked, work_max=work_max)
+        reply = live.live_page(kv, request, work_max=work_max)
         for part in reply.parts:
-            found[part.segment].update(part.chunks[::3])
+            offsets[part.segment].update(part.chunks[::3])
         for at in range(0, len(reply.full), SEGMENT_ID_BYTES):
-            found[reply.full[at : at + SEGMENT_ID_BYTES]].add(-1)
+            offsets[reply.full[at : at + SEGMENT_ID_BYTES]].add(-1)
         if not reply.after:
-            return found
-        assert reply.after > asked.after
-        asked = live.Live(segments=segments, after=reply.after)
+            return offsets
+        assert reply.after > request.after
+        request = live.Live(segments=segments, after=reply.after)
 
 
 def _check_live(kv: MemoryStore, referred: set[bytes]) -> None:
-    """Check that what compaction is told are the chunks that extents refer to."""
+    """Check that the live chunks reported to compaction match the extents."""
     chunks = {s: {e.at for _, e in read.referrers(kv, s)} for s in referred}
     some = sorted(chunks)[::2]
-    told = live_chunks(kv, 3), live_chunks(kv, 1, *some) if some else {}
-    for found, asked in zip(told, (chunks, some), strict=True):
-        assert found.keys() == set(asked)
-        assert all(ats in (chunks[s], {-1}) for s, ats in found.items())
+    reports = live_chunks(kv, 3), live_chunks(kv, 1, *some) if some else {}
+    for offsets, expected in zip(reports, (chunks, some), strict=True):
+        assert offsets.keys() == set(expected)
+        assert all(ats in (chunks[s], {-1}) for s, ats in offsets.items())
 
 
 def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[bytes]) -> None:
-    """Check what is kept for snapshots; add what its pages refer to."""
+    """Check the record versions kept for snapshots, and count their references."""
     state = read.totals(kv)
-    found = dict(_all(kv, b"h"))
+    saved = dict(_all(kv, b"h"))
     ended = {k[5:] + k[1:5] for k, _ in _all(kv, b"H")}
-    assert ended == {k[1:] for k in found}
-    assert state.versions == len(found)
+    assert ended == {k[1:] for k in saved}
+    assert state.versions == len(saved)
     assert state.trims == len(list(_all(kv, b"g")))
-    for version, value in found.items():
+    for version, value in saved.items():
         key, until = keys.of_version(version)
         assert r.since_of(value) < until <= state.epoch
         if not state.trims:
@@ -317,7 +317,7 @@ def _check_versions(kv: MemoryStore, references: Counter[bytes], marks: Counter[
 
 
 def _check_local_versions(kv: MemoryStore, references: Counter[bytes]) -> None:
-    """Check the index of what is saved for local snapshots; add what its pages refer to."""
+    """Check the index of local snapshot versions, and count their references."""
     assert {k[5:] + k[1:5] for k, _ in _all(kv, b"j")} == {k[1:] for k, _ in _all(kv, b"v")}
     for key, value in _all(kv, b"ve"):
         (ino, offset), tiles = keys.page_position(key), list[Extent]()

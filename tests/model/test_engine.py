@@ -1,4 +1,4 @@
-"""A disk against a dict: random puts, deletes, checkpoints, rebuilds, power lost at any disk call.
+"""A storage disk against a dict model, with random operations and power loss.
 
 The model knows for each fragment which states are possible: one after an answer, two after a call
 that failed or was cut off by a power loss. A reopened disk must show a possible one, which is then
@@ -24,7 +24,7 @@ STEPS = 40
 
 
 class Model:
-    """Drives one disk from one seed."""
+    """Runs seeded random operations on one disk and tracks its possible contents."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -34,7 +34,7 @@ class Model:
         self.ghosts: dict[tuple[int, int], set[bytes]] = {}
 
     def step(self) -> None:
-        """Do one thing, perhaps while the power fails."""
+        """Run one random operation, possibly with an injected disk error or power loss."""
         chance = self.chance
         directory = self.rig.directory
         if chance.random() < 0.2:
@@ -106,14 +106,14 @@ class Model:
     def resolve(self) -> None:
         seen = dict.fromkeys(listing(self.disk))
         for key in set(self.possible) | set(seen):
-            found = self.value(key) if key in seen else None
+            actual = self.value(key) if key in seen else None
             allowed = self.possible.get(key, {None}) | self.ghosts.get(key, set())
-            assert found in allowed, key
-            self.possible[key] = {found}
+            assert actual in allowed, key
+            self.possible[key] = {actual}
         self.ghosts.clear()
 
     def check(self) -> None:
-        """Whatever is certain reads back; the counters agree with the index."""
+        """Check that acknowledged fragments read back, and that the counters match the index."""
         for key, states in self.possible.items():
             if len(states) == 1:
                 (expected,) = states
@@ -127,7 +127,7 @@ class Model:
         assert total.raw == sum(entry.raw_bytes for _, index, entry in rows if index == 0)
 
     def finish(self) -> None:
-        """At rest, blocks are held by live records, tombstones and damage only."""
+        """Delete all fragments, and check that their space can be reused without a restart."""
         self.rig.directory.heal()
         if self.disk.fenced:
             self.lose_power()

@@ -1,4 +1,4 @@
-"""Locks on files against a table that knows every byte: same answers, same holders."""
+"""File locks against a per-byte model: results and lock holders must match."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Owner = tuple[int, int]
 
 
 class Table:
-    """For one file and flavour: what each owner has on each byte."""
+    """A model of one file's POSIX locks or flocks: each owner's lock on each byte."""
 
     def __init__(self) -> None:
         self.bytes: list[dict[Owner, int]] = [{} for _ in range(BYTES)]
@@ -34,8 +34,8 @@ class Table:
                 held.pop(owner, None)
             return True
         for held in span:
-            for other, there in held.items():
-                if other != owner and WRITE in (kind, there):
+            for other, held_kind in held.items():
+                if other != owner and WRITE in (kind, held_kind):
                     return False
         for held in span:
             held[owner] = kind
@@ -47,8 +47,8 @@ class Table:
                 del held[owner]
 
 
-def spelled(world: World, ino: int, *, flock: bool) -> list[dict[Owner, int]]:
-    """Spell the shard's records out, checking their form."""
+def per_byte(world: World, ino: int, *, flock: bool) -> list[dict[Owner, int]]:
+    """Expand the shard's lock records to a per-byte table, checking that they are canonical."""
     out: list[dict[Owner, int]] = [{} for _ in range(BYTES)]
     last: dict[Owner, tuple[int, int]] = {}
     for h in file_locks.holders(world.kvs[0], ino, flock=flock):
@@ -56,7 +56,7 @@ def spelled(world: World, ino: int, *, flock: bool) -> list[dict[Owner, int]]:
         if owner in last:
             end, kind = last[owner]
             assert h.start > end, "in order, disjoint"
-            assert h.start > end + 1 or h.kind != kind, "what touches is joined"
+            assert h.start > end + 1 or h.kind != kind, "adjacent ranges are merged"
         last[owner] = (h.end, h.kind)
         for byte in range(h.start, min(h.end, BYTES - 1) + 1):
             out[byte][owner] = h.kind
@@ -100,16 +100,16 @@ def test_locks_behave_as_a_table_of_bytes(seed: int) -> None:
             error = from_wire(result.error or [])
             assert isinstance(error, FsError)
             assert error.errno == 11
-            there = (error.detail["session"], error.detail["owner"])
+            holder = (error.detail["session"], error.detail["owner"])
             hit = max(start, error.detail["start"])
-            assert table.bytes[hit][there] == error.detail["kind"]
-            found = next(
+            assert table.bytes[hit][holder] == error.detail["kind"]
+            conflict = next(
                 read.locks_in_the_way(
                     world.kvs[0], ino, session, owner, op.start, op.end, op.kind, flock=flock
                 )
             )
-            assert (found.session, found.owner) == there
-        assert spelled(world, ino, flock=flock) == table.bytes, (step, op)
+            assert (conflict.session, conflict.owner) == holder
+        assert per_byte(world, ino, flock=flock) == table.bytes, (step, op)
         if step % 100 == 99:
             check(world)
     assert refused > 50
@@ -119,7 +119,7 @@ def test_locks_behave_as_a_table_of_bytes(seed: int) -> None:
     check(world)
 
 
-def test_an_owner_has_so_many_ranges_and_no_more() -> None:
+def test_the_number_of_ranges_per_owner_is_limited() -> None:
     world = World()
     ino = world.op(Create(parent=ROOT_INO, name=b"f", mode=REG | 0o644, uid=0, gid=0))[0].ino
     for n in range(file_locks.RANGES_MAX):

@@ -1,4 +1,4 @@
-"""Snapshots of a shard against frozen copies of a POSIX tree: what was, stays, whatever comes."""
+"""Shard snapshots against frozen copies of a model tree: later changes never affect them."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.model.test_shard import Machine
 
 
 class Frozen(Machine):
-    """A machine that is compared with a snapshot and never changes."""
+    """A frozen copy of the model tree, for comparison with a snapshot."""
 
-    def __init__(self, live: Past, epoch: int) -> None:  # not the base's: nothing is made
+    def __init__(self, live: Past, epoch: int) -> None:  # skips the base constructor on purpose
         self.random = live.random
         self.world = live.world
         self.epoch = epoch
@@ -34,7 +34,7 @@ class Frozen(Machine):
 
 
 class Past(Machine):
-    """A machine that takes and deletes snapshots."""
+    """A model test driver that also takes and deletes snapshots."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)
@@ -75,7 +75,7 @@ class Past(Machine):
                 break
 
     def reseal(self) -> None:
-        """Seal everything anew, in the present and in every snapshot."""
+        """Re-encrypt all chunks, in the live tree and in every snapshot."""
         self.key_version += 1
         after = b""
         while True:
@@ -134,14 +134,14 @@ def _small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_snapshot_shows_the_names_of_its_time(seed: int) -> None:
+def test_a_snapshot_preserves_directory_entries(seed: int) -> None:
     weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
                "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
     Past(seed, dirs=12).run(500, weights)
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_snapshot_shows_the_bytes_of_its_time(seed: int) -> None:
+def test_a_snapshot_preserves_file_contents(seed: int) -> None:
     weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
                "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
                "relocate": 2, "reseal": 1}  # fmt: skip

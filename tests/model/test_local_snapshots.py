@@ -44,7 +44,7 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def scan(world: World, step: Callable[[bytes], Command]) -> int:
-    """Run a command to the end of its scan; give how many records it changed."""
+    """Repeat a paged shard command until it ends; return the number of changed records."""
     done = world.one(0, step(b""))
     changed = done.changed
     while done.after:
@@ -57,7 +57,7 @@ def under(kv: MemoryStore, prefix: bytes) -> dict[bytes, bytes]:
     return dict(kv.scan(prefix, prefix_end(prefix)))
 
 
-class Keeper(Followed):
+class LocalSnapshotModel(Followed):
     """A primary and a secondary; the secondary keeps local snapshots, also once it is promoted."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
@@ -81,7 +81,7 @@ class Keeper(Followed):
         self.follower.one(0, DropLocalSnapshot(epoch=gone.epoch))
         with pytest.raises(FsError):
             read.attr(gone.kv, ROOT_INO)
-        if self.world is self.follower:  # clients go on while the versions are trimmed
+        if self.world is self.follower:  # clients keep writing while the versions are trimmed
             self.write()
             self.create()
         scan(self.follower, lambda after: DropLocalSnapshot(epoch=gone.epoch, after=after))
@@ -109,61 +109,61 @@ class Keeper(Followed):
     ids=["names", "bytes"],
 )
 @pytest.mark.parametrize("seed", range(4))
-def test_they_outlast_replication_failover_and_resynchronization(
+def test_local_snapshots_survive_replication_failover_and_resynchronization(
     seed: int, weights: dict[str, int], dirs: int, promoted: dict[str, int]
 ) -> None:
-    keeper = Keeper(seed, dirs=dirs)
-    old_primary = keeper.world
-    keeper._go(100, weights | LOCALLY | {"moment": 2})
-    keeper.take_local()
-    keeper.take_over()
-    keeper.compare()
-    keeper.run(100, weights | LOCALLY | promoted)
-    keeper.take_local()
-    keeper.resynchronize(old_primary)
-    keeper.compare_local()
-    check(keeper.follower)
+    model = LocalSnapshotModel(seed, dirs=dirs)
+    old_primary = model.world
+    model._go(100, weights | LOCALLY | {"moment": 2})
+    model.take_local()
+    model.take_over()
+    model.compare()
+    model.run(100, weights | LOCALLY | promoted)
+    model.take_local()
+    model.resynchronize(old_primary)
+    model.compare_local()
+    check(model.follower)
 
-    keeper.world = old_primary
-    while keeper.local:
-        keeper.drop_local()
-        keeper.compare_local()
-        check(keeper.follower)
-    assert not under(keeper.follower.kvs[0], b"v")
+    model.world = old_primary
+    while model.local:
+        model.drop_local()
+        model.compare_local()
+        check(model.follower)
+    assert not under(model.follower.kvs[0], b"v")
 
 
-def test_retiring_a_key_leaves_nothing_that_is_sealed_with_it() -> None:
-    keeper = Keeper(1, dirs=2)
-    keeper.take_over()
-    keeper._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
-    saved = [value for value in under(keeper.kv, b"vb").values() if value]
+def test_retiring_a_key_leaves_no_data_encrypted_with_it() -> None:
+    model = LocalSnapshotModel(1, dirs=2)
+    model.take_over()
+    model._go(150, {"create": 1, "write": 10, "resize": 2, "take_local": 2})
+    saved = [value for value in under(model.kv, b"vb").values() if value]
     assert {INLINE.decode(value).key_version for value in saved} == {1}
-    found = old_pages(keeper.kv, Old(below=2, after=b"v")).pages
-    inline = [e for page in found for e in page.extents if e.kind is ExtentKind.INLINE]
+    old = old_pages(model.kv, Old(below=2, after=b"v")).pages
+    inline = [e for page in old for e in page.extents if e.kind is ExtentKind.INLINE]
     assert inline
     assert all(extent.inline for extent in inline)
 
-    keeper.reseal()
-    keeper.world.one(0, RetireKeys(below=2))
-    scan(keeper.world, lambda after: PurgeRetired(after=after))
-    assert old_pages(keeper.kv, Old(below=2)).pages == ()
-    assert not any(under(keeper.kv, b"vb").values())
-    keeper.compare()
-    check(keeper.world)
+    model.reseal()
+    model.world.one(0, RetireKeys(below=2))
+    scan(model.world, lambda after: PurgeRetired(after=after))
+    assert old_pages(model.kv, Old(below=2)).pages == ()
+    assert not any(under(model.kv, b"vb").values())
+    model.compare()
+    check(model.world)
 
 
-def test_files_that_come_and_go_cost_nothing() -> None:
-    keeper = Keeper(2, dirs=1)
-    keeper.take_over()
-    keeper.take_local()
-    before = under(keeper.kv, b"i").keys()
-    keeper._go(200, {"create": 2, "write": 2, "unlink": 2, "reclaim": 2})
-    absent = [keys.of_version(k)[0] for k, value in under(keeper.kv, b"v").items() if not value]
-    assert read.totals(keeper.kv).inodes - len(before) < len(absent)
-    assert all(keeper.kv.get(key) is not None for key in absent)
+def test_short_lived_files_leave_no_saved_versions() -> None:
+    model = LocalSnapshotModel(2, dirs=1)
+    model.take_over()
+    model.take_local()
+    before = under(model.kv, b"i").keys()
+    model._go(200, {"create": 2, "write": 2, "unlink": 2, "reclaim": 2})
+    absent = [keys.of_version(k)[0] for k, value in under(model.kv, b"v").items() if not value]
+    assert read.totals(model.kv).inodes - len(before) < len(absent)
+    assert all(model.kv.get(key) is not None for key in absent)
 
 
-def test_none_is_taken_between_two_recovery_points_or_after_it_was_given_up() -> None:
+def test_a_local_snapshot_is_refused_during_a_switch_or_after_it_was_abandoned() -> None:
     world = World()
     world.one(0, DropLocalSnapshot(epoch=LOCAL + 1))
     with pytest.raises(Refused, match="too late"):
@@ -190,12 +190,12 @@ def test_the_primary_cannot_send_records_of_local_snapshots() -> None:
 def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None:
     evictions = 0
     for seed in range(6):
-        keeper = Keeper(seed, dirs=2)
-        keeper._go(80, BYTES | {"create": 4})
-        keeper.moment()
-        keeper._go(30, BYTES | {"unlink": 8, "reclaim": 8})
-        world, kv, now = keeper.follower, keeper.follower.kvs[0], shared(keeper.kv)
-        gone = {} if whole else dict.fromkeys(keeper.there.keys() - now.keys(), b"")
+        model = LocalSnapshotModel(seed, dirs=2)
+        model._go(80, BYTES | {"create": 4})
+        model.moment()
+        model._go(30, BYTES | {"unlink": 8, "reclaim": 8})
+        world, kv, now = model.follower, model.follower.kvs[0], shared(model.kv)
+        gone = {} if whole else dict.fromkeys(model.there.keys() - now.keys(), b"")
         world.one(0, Stage(records=tuple((now | gone).items()), anew=True, whole=whole))
         before = shared(kv)
         evictions += scan(world, lambda after: Evict(number=1, after=after))
@@ -205,8 +205,8 @@ def test_eviction_releases_only_what_the_primary_deleted(*, whole: bool) -> None
         for key in (key for key, value in shared(kv).items() if before[key] != value):
             if key != keys.STATE:
                 assert key not in now
-                _assert_deleted(keeper.kv, key)
-        keeper.moment()  # compares all records
+                _assert_deleted(model.kv, key)
+        model.moment()  # compares all records
         assert not under(kv, b"r\xff")
     assert evictions
 

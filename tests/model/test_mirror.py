@@ -1,4 +1,4 @@
-"""A shard that follows another, against the model: what was there is here, and goes on."""
+"""Shard replication against the model: the secondary matches, and works after failover."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.model.test_history import Past, _small_steps  # noqa: F401 - a fixtur
 
 
 def shared(kv: MemoryStore) -> dict[bytes, bytes]:
-    """Give what both sites have."""
+    """Return the shard records that are replicated between sites."""
     return {key: value for key, value in kv.scan(b"\0", b"\xff") if key[0] in mirror.SHARED}
 
 
 def settled(key: bytes, value: bytes) -> bytes:
-    """Have a page read from segments of the following site."""
+    """Rewrite an extent page to refer to segments of the secondary site."""
     if key[:1] != b"e" and key[:2] != b"he":
         return value
     tiles: list[Extent] = []
@@ -36,22 +36,22 @@ def settled(key: bytes, value: bytes) -> bytes:
 
 
 class Followed(Past):
-    """A machine whose shard is followed; at last the follower takes its place."""
+    """A model test driver whose shard is replicated to a secondary and then fails over."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         super().__init__(seed, dirs=dirs)
         self.follower = World()
         self.there: dict[bytes, bytes] = {}
-        """What the follower was told last."""
+        """The records last sent to the secondary."""
 
     def moment(self) -> None:
         now = {key: settled(key, value) for key, value in shared(self.kv).items()}
         whole = not self.there or self.random.random() < 0.2
         gone = {} if whole else dict.fromkeys(self.there.keys() - now.keys(), b"")
-        told = now if whole else {k: v for k, v in now.items() if self.there.get(k) != v} | gone
-        records = sorted(told.items())
+        sent = now if whole else {k: v for k, v in now.items() if self.there.get(k) != v} | gone
+        records = sorted(sent.items())
         half = self.random.randrange(len(records) + 1)
-        if self.random.random() < 0.3:  # a pass that was given up
+        if self.random.random() < 0.3:  # an abandoned replication pass
             self.follower.one(0, Stage(records=tuple(records[:half]), anew=True))
         self.follower.one(0, Stage(records=tuple(records[:half]), anew=True, whole=whole))
         self.follower.one(0, Stage(records=tuple(records[half:])))
@@ -72,7 +72,7 @@ class Followed(Past):
             frozen.world = self.follower
 
     def run_both(self, steps: int, weights: dict[str, int]) -> None:
-        """Run, change over in the middle, and go on at the other site."""
+        """Run random operations, fail over, and continue at the promoted site."""
         weights = {**weights, "moment": 2}
         self._go(steps, weights)
         self.take_over()
@@ -85,8 +85,8 @@ class Followed(Past):
             getattr(self, self.random.choices(names, shares)[0])()
 
 
-def test_what_an_earlier_pass_still_says_counts_no_more() -> None:
-    """Its leader is gone, but commands that it sent may reach the shard at any later time."""
+def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
+    """Commands from a deposed leader may reach the shard at any later time."""
     world = World()
     record = keys.inode(77), b"staged"
     world.one(0, Stage(records=(record,), anew=True, number=7))
@@ -100,14 +100,14 @@ def test_what_an_earlier_pass_still_says_counts_no_more() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_names_go_on_at_the_other_site(seed: int) -> None:
+def test_directory_entries_survive_a_failover(seed: int) -> None:
     weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
                "xattr": 3, "reclaim": 1, "unnamed": 1, "snapshot": 1, "drop": 1}  # fmt: skip
     Followed(seed, dirs=12).run_both(150, weights)
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_bytes_go_on_at_the_other_site(seed: int) -> None:
+def test_file_contents_survive_a_failover(seed: int) -> None:
     weights = {"create": 1, "unlink": 1, "write": 10, "resize": 4, "pack": 3, "reclaim": 1,
                "copy": 3, "punch": 2, "link": 1, "snapshot": 2, "drop": 1,
                "relocate": 2}  # fmt: skip

@@ -1,4 +1,4 @@
-"""Placement planning against its promises, over random clusters and their changes."""
+"""Property tests of placement planning, over random clusters and membership changes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def clusters(draw: st.DrawFn, *, least: int = 1) -> tuple[list[Target], int]:
 
 @st.composite
 def trees(draw: st.DrawFn, *, least: int = 1) -> tuple[list[Target], int]:
-    """Zones of racks of hosts, of any sizes; some nodes name fewer levels, some share a host."""
+    """Generate irregular zone/rack/host topologies, including shared hosts."""
     total = draw(st.integers(2, 6))
     count = draw(st.integers(least, 14))
     zones, racks = draw(st.integers(1, 4)), draw(st.integers(1, 3))
@@ -62,14 +62,14 @@ def _check_lists(lists: Lists, targets: list[Target], total: int) -> None:
 def _check_spread(
     lists: Lists, inside: list[list[str]], paths: dict[int, list[str]], members_max: int
 ) -> None:
-    """No unit holds more of a list than it would if members were dealt out one by one, evenly."""
-    room: dict[str, int] = {}
+    """Check that no failure domain holds more than its even share of a placement group."""
+    capacity: dict[str, int] = {}
     for path in {tuple(p) for p in inside}:
-        room[path[0]] = room.get(path[0], 0) + 1
-    dealt = dict.fromkeys(room, 0)
+        capacity[path[0]] = capacity.get(path[0], 0) + 1
+    dealt = dict.fromkeys(capacity, 0)
     for _ in range(members_max):
-        dealt[min((u for u in room if dealt[u] < room[u]), key=lambda u: dealt[u])] += 1
-    for unit, places in room.items():
+        dealt[min((u for u in capacity if dealt[u] < capacity[u]), key=lambda u: dealt[u])] += 1
+    for unit, places in capacity.items():
         most = min(max(dealt.values()), places)
         within = {n: p[1:] for n, p in paths.items() if p[0] == unit}
         parts = [tuple(m for m in members if m in within) for members in lists]
@@ -108,7 +108,7 @@ def _apply(lists: Lists, moves: list[tuple[int, int, int]]) -> Lists:
 
 
 def _even(lists: Lists, targets: list[Target], total: int, moves_max: int) -> tuple[Lists, int]:
-    """Rebalance to the end; count the moves."""
+    """Rebalance until no moves remain; return the placement and the number of moves."""
     moved = 0
     for _ in range(2000):
         moves = planner.even(lists, targets, total, moves_max)
@@ -136,7 +136,8 @@ def test_a_newcomer_gets_its_share_with_the_fewest_moves(
     _check_balance(after, grown, total)
     surplus = sum(after[g] != lists[g] for g in range(GROUPS))
     arrived = _loads(after, grown)[99]
-    # Uncapped domains: exactly the newcomer's share moves; a capped domain's neighbours shift too.
+    # With uncapped domains, exactly the new node's share moves; with a capped one, others shift
+    # too.
     assert arrived <= moved
     assert surplus <= moved
 
@@ -157,7 +158,7 @@ def test_equal_nodes_move_exactly_the_newcomers_share(count: int, total: int) ->
 def test_leaving_nodes_are_replaced_most_endangered_groups_first(
     cluster: tuple[list[Target], int], data: st.DataObject
 ) -> None:
-    """Whoever leaves keeps its domain until it is gone, and nobody else moves."""
+    """A leaving node occupies its failure domain until it is gone; no other member moves."""
     targets, total = cluster
     lists = planner.fresh(targets, GROUPS, total)
     gone = set(data.draw(st.sets(st.sampled_from([t.node_id for t in targets]), max_size=2)))
@@ -186,7 +187,7 @@ def test_leaving_nodes_are_replaced_most_endangered_groups_first(
 def test_domains_that_become_known_later_are_kept_apart(
     cluster: tuple[list[Target], int], moves_max: int
 ) -> None:
-    """Groups placed by names alone are spread over zones and racks, those that were stay."""
+    """Groups placed without a topology are spread over zones and racks with few moves."""
     targets, total = cluster
     flat = [Target(node_id=t.node_id, domain=f"n{t.node_id}", weight=t.weight) for t in targets]
     if _length(flat, total) != _length(targets, total):
@@ -199,12 +200,12 @@ def test_domains_that_become_known_later_are_kept_apart(
     crowded = sum(len(members) - _apart(domains, members) for members in lists)
     shares = planner.quotas(targets, total, GROUPS)
     surplus = sum(max(0.0, load - shares[n]) for n, load in _loads(lists, targets).items())
-    # What leaves a crowded zone may push as much out of a zone that had its share already.
+    # Members that leave a crowded zone may displace as many from a zone that had its share.
     assert moved <= 2 * crowded + surplus + len(targets)
 
 
 def _apart(domains: Domains, members: tuple[int, ...]) -> int:
-    """Count the members that could stay."""
+    """Count the group members that can stay without overfilling a failure domain."""
     kept: list[int] = []
     for member in members:
         if not domains.crowding(member, domains.count(kept)):

@@ -1,4 +1,4 @@
-"""Hypothesis machines for quotas: what is counted, what is refused, how limits are shared out."""
+"""Property tests of quotas: accounting, enforcement, and dividing limits among shards."""
 
 from __future__ import annotations
 
@@ -121,10 +121,10 @@ class Accounting(RuleBasedStateMachine):
     def within(self) -> None:
         kv = self.world.kvs[0]
         for domain, (size, inodes) in self.limits.items():
-            there = quota.usage(kv, domain)
+            usage = quota.usage(kv, domain)
             entries = sum(read.attr(kv, d).size for d in (ROOT_INO, *self.directories))
-            assert size == UNLIMITED or there.bytes + there.held <= size + entries
-            assert inodes == UNLIMITED or there.inodes <= inodes
+            assert size == UNLIMITED or usage.bytes + usage.held <= size + entries
+            assert inodes == UNLIMITED or usage.inodes <= inodes
 
 
 TestAccounting = Accounting.TestCase
@@ -163,7 +163,7 @@ def test_caps_never_add_up_to_more_than_the_limit(
     assert all(new >= old for new, old in zip(after, lowered, strict=True))
 
 
-def test_a_soft_limit_alone_is_a_limit_from_the_first_moment() -> None:
+def test_a_soft_limit_without_a_hard_limit_is_tracked_immediately() -> None:
     record = quotas.QuotaRecord(
         domain=Domain(USER, 1), name="u", phase=quotas.QuotaPhase.ACTIVE, bytes_soft=5, grace_s=9
     )
@@ -179,7 +179,7 @@ def test_a_soft_limit_alone_is_a_limit_from_the_first_moment() -> None:
     used=st.lists(st.integers(0, 20), max_size=30), soft=st.integers(0, 20), grace=st.integers(0, 9)
 )
 @settings(max_examples=200, deadline=None, derandomize=True)
-def test_a_soft_limit_holds_after_it_was_passed_for_its_grace(
+def test_a_soft_limit_is_enforced_after_its_grace_period(
     used: list[int], soft: int, grace: int
 ) -> None:
     record = quotas.QuotaRecord(

@@ -1,4 +1,4 @@
-"""Raft under chance: seeded faults, checkers at every step, and progress once healed."""
+"""Randomised Raft tests: seeded faults, safety checks at each step, liveness after healing."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def _fault(cluster: Cluster, node: Node, *, torn: bool, acknowledged: bool) -> N
     everyone = sorted(cluster.nodes)
     if torn and roll < 0.06:
         # Power loss of all, and most tails are torn.
-        for each in cluster.nodes.values():
-            _crash(cluster, each, torn=chance.random() < 0.9, acknowledged=acknowledged)
+        for member in cluster.nodes.values():
+            _crash(cluster, member, torn=chance.random() < 0.9, acknowledged=acknowledged)
     elif roll < 0.22:
         _crash(cluster, node, torn=torn and chance.random() < 0.7, acknowledged=acknowledged)
     elif roll < 0.40 and len(everyone) > 1:
@@ -39,7 +39,7 @@ def _fault(cluster: Cluster, node: Node, *, torn: bool, acknowledged: bool) -> N
 
 
 def _crash(cluster: Cluster, node: Node, *, torn: bool, acknowledged: bool) -> None:
-    """Crash; a torn tail takes what was acknowledged, votes too, from a minority at a time."""
+    """Crash a node; at most a minority at a time loses acknowledged entries and votes."""
     chance = cluster.random
     if not node.up:
         return
@@ -68,7 +68,7 @@ def _client(cluster: Cluster) -> None:
         for _ in range(chance.randint(1, 5)):
             cluster.propose(node, chance.randbytes(chance.randint(0, 60)))
     elif roll < 0.9:
-        # Whoever thinks it leads, a deposed leader above all, must not answer with the past.
+        # No node that considers itself leader, especially a deposed one, may serve a stale read.
         leads = [node for node in up if node.machine.role == "leader"]
         cluster.read(chance.choice(leads or up))
     else:
@@ -87,7 +87,7 @@ def _change(cluster: Cluster) -> None:
         if machine.config_settled and number not in members_of(machine.config)
     ]
     if left and chance.random() < 0.3:
-        chance.choice(left).replace()  # its host has removed the replica, and makes one anew
+        chance.choice(left).replace()  # its host removed the replica and creates an empty one
         return
     everyone = sorted(cluster.nodes)
     voters = tuple(chance.sample(everyone, chance.randint(1, len(everyone))))
@@ -99,9 +99,9 @@ def _change(cluster: Cluster) -> None:
 def run_seed(
     seed: int, *, torn: bool = False, acknowledged: bool = False, duration_ms: int = 4000
 ) -> Cluster:
-    """Run one history; raises AssertionError from a checker or when progress fails.
+    """Run one random Raft history. Raises AssertionError on a safety or liveness failure.
 
-    `torn`: crashes tear tails; `acknowledged`: and a minority's lose what was durable.
+    With `torn`, crashes tear log tails. With `acknowledged`, a minority also loses durable saves.
     """
     size = (1 if not acknowledged else 3, 3, 3, 3, 4, 5)[seed % 6]
     changes = not acknowledged and seed % 3 == 0
@@ -123,7 +123,7 @@ def run_seed(
 
 
 def _expect_progress(cluster: Cluster) -> None:
-    """Heal everything: a leader, a commit of its own, equal replicas, reads that come back."""
+    """Heal all faults, then check that the group commits, converges and serves reads."""
     cluster.heal()
     for node in cluster.nodes.values():
         node.stalled_until = 0
@@ -136,8 +136,8 @@ def _expect_progress(cluster: Cluster) -> None:
     def committed() -> bool:
         leader = cluster.leader()
         position = cluster.proposed.get(state["token"])
-        found = cluster.applied.get(position[0]) if position is not None else None
-        if found is not None and position is not None and found.term == position[1]:
+        entry = cluster.applied.get(position[0]) if position is not None else None
+        if entry is not None and position is not None and entry.term == position[1]:
             return True
         if leader is not None and cluster.now % 100 == 0:
             state["token"] = cluster.propose(leader, b"after healing")

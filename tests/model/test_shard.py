@@ -1,4 +1,4 @@
-"""A shard against a POSIX tree in dictionaries: same answers, same errno, same bytes."""
+"""A shard against an in-memory POSIX model: results, errnos and contents must match."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ NAMES = [b"a", b"b", b"c", b"d", b"e"]
 
 
 class Machine:
-    """One random history, in a shard and in the model."""
+    """Applies the same random operations to a shard and to the model tree."""
 
     def __init__(self, seed: int, *, dirs: int) -> None:
         self.random = random.Random(seed)
@@ -67,7 +67,7 @@ class Machine:
         return self.random.choice(NAMES)
 
     def both(self, op: ClientOp, model) -> object:
-        """Run in both; the same refusal or success. Give what the model gave, and attributes."""
+        """Apply an operation to shard and model, compare errnos, and return the model's result."""
         result = self.world.ops(op)[0]
         given, expected = None, 0
         try:
@@ -218,14 +218,14 @@ class Machine:
             op: ClientOp = SetXattr(ino=self.ino(node), name=name, value=value)
             self.both(op, lambda: node.xattrs.__setitem__(name, value))
             return
-        there = name in node.xattrs
+        exists = name in node.xattrs
         result = self.world.ops(RemoveXattr(ino=self.ino(node), name=name))[0]
-        assert (result.error is None) == there
+        assert (result.error is None) == exists
         node.xattrs.pop(name, None)
 
     def pack(self) -> None:
-        found = read.inline_candidates(self.kv, self.world.time_ns + 1, 100)
-        chosen = [c for c in found if self.random.random() < 0.5]
+        candidates = read.inline_candidates(self.kv, self.world.time_ns + 1, 100)
+        chosen = [c for c in candidates if self.random.random() < 0.5]
         for c in chosen:
             label = int.from_bytes(c.chunk_id, "big")
             ref = ChunkRef(
@@ -237,7 +237,7 @@ class Machine:
             done = self.world.one(0, Pack(ino=c.ino, replacements=((c.inline_id, ref),)))
             assert done.replaced == 1 or self.trimmed
             after = read.attr(self.kv, c.ino)
-            if self.trimmed:  # what is trimmed is allocated until then
+            if self.trimmed:  # trimming may free space in the meantime
                 after = replace(after, allocated=before.allocated)
             assert after == before
 
@@ -300,14 +300,14 @@ def _spell(extent: Extent) -> list[tuple[int, int] | None]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_names_behave_as_a_posix_tree(seed: int) -> None:
+def test_directory_operations_match_the_posix_model(seed: int) -> None:
     weights = {"create": 6, "unlink": 3, "rmdir": 3, "link": 4, "rename": 8, "attributes": 2,
                "xattr": 2, "reclaim": 1, "unnamed": 1, "lock": 1}  # fmt: skip
     Machine(seed, dirs=12).run(600, weights)
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_long_files_are_trimmed_behind_the_scenes(
+def test_long_files_are_trimmed_in_the_background(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trimming, "LAZY_PAGES_MIN", 1)

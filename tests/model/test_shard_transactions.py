@@ -1,8 +1,8 @@
-"""Transactions over three shards under chance: interleaved, repeated, reordered, abandoned.
+"""Randomised cross-shard transactions: interleaved, repeated, reordered and abandoned.
 
 Drivers plan from reads that may be stale, then send prepare, decide and finish, each perhaps twice
 or late; a driver may stop anywhere, and a resolver later settles what it left at the coordinator.
-Whatever happens, in the end each transaction is wholly there or not at all, and the tree is a tree.
+Whatever happens, each transaction is atomic and the namespace stays a tree.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def home(ino: int) -> int:
 
 
 class Cluster:
-    """Shards, the directories and files known so far, and drivers on their way."""
+    """Three shards, their directories and files, and the transactions in progress."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -84,35 +84,35 @@ class Cluster:
     def plan_rename(self) -> dict[int, list[Step]] | None:
         old, new = self.random.choice(self.directories), self.random.choice(self.directories)
         name, new_name = self.random.choice(NAMES), self.random.choice(NAMES)
-        source, there = self.entry(old, name), self.entry(new, new_name)
-        exchange = there is not None and self.random.random() < 0.3
-        if source is None or (there is not None and there.ino == source.ino):
+        source, existing = self.entry(old, name), self.entry(new, new_name)
+        exchange = existing is not None and self.random.random() < 0.3
+        if source is None or (existing is not None and existing.ino == source.ino):
             return None
         plan: dict[int, list[Step]] = {}
-        moves = [(source, new)] + ([(there, old)] if exchange else [])
+        moves = [(source, new)] + ([(existing, old)] if exchange else [])
         if old != new and any(entry.kind == DIR for entry, _ in moves):
             plan.setdefault(0, []).append(RenameLock())
             for entry, target in moves:
                 if entry.kind == DIR and not self.plan_stay(plan, entry.ino, target):
                     return None
         if exchange:
-            back = Attach(parent=old, name=name, ino=there.ino, kind=there.kind,
+            back = Attach(parent=old, name=name, ino=existing.ino, kind=existing.kind,
                           replaces=source.ino, exchange=True)  # fmt: skip
             plan.setdefault(home(old), []).append(back)
         else:
             detach = Detach(parent=old, name=name, ino=source.ino)
             plan.setdefault(home(old), []).append(detach)
         attach = Attach(parent=new, name=new_name, ino=source.ino, kind=source.kind,
-                        replaces=there.ino if there else 0, exchange=exchange)  # fmt: skip
+                        replaces=existing.ino if existing else 0, exchange=exchange)  # fmt: skip
         plan.setdefault(home(new), []).append(attach)
         for entry, target in moves:
             step = Adjust(ino=entry.ino, parent=target if entry.kind == DIR else None)
             plan.setdefault(home(entry.ino), []).append(step)
-        if there is not None and not exchange:
-            gone: Step = Empty(ino=there.ino)
-            if there.kind != DIR:
-                gone = Adjust(ino=there.ino, nlink_delta=-1)
-            plan.setdefault(home(there.ino), []).append(gone)
+        if existing is not None and not exchange:
+            gone: Step = Empty(ino=existing.ino)
+            if existing.kind != DIR:
+                gone = Adjust(ino=existing.ino, nlink_delta=-1)
+            plan.setdefault(home(existing.ino), []).append(gone)
         return plan
 
     def plan_stay(self, plan: dict[int, list[Step]], moved: int, target: int) -> bool:
@@ -169,11 +169,11 @@ class Cluster:
         ):
             own = tuple(plan[coordinator])
             shards = shards[:-1]
-        commit, made = True, 0
+        commit, created = True, 0
         tokens: dict[int, int] = {}
         for shard in shards:
             steps = tuple(
-                Attach(parent=s.parent, name=s.name, ino=made, kind=s.kind)
+                Attach(parent=s.parent, name=s.name, ino=created, kind=s.kind)
                 if isinstance(s, Attach) and not s.ino else s
                 for s in plan[shard]
             )  # fmt: skip
@@ -182,19 +182,19 @@ class Cluster:
                 assert isinstance(result, Failed)
                 commit = False
                 break
-            made = made or max(result.inos)
+            created = created or max(result.inos)
             tokens[shard] = result.token
             yield
         own = tuple(
-            Attach(parent=s.parent, name=s.name, ino=made, kind=s.kind)
+            Attach(parent=s.parent, name=s.name, ino=created, kind=s.kind)
             if isinstance(s, Attach) and not s.ino else s
             for s in own
         )  # fmt: skip
-        wish = TxnDecide(
+        proposal = TxnDecide(
             txid=txid, commit=commit, session=7, seq=self.world.seqs[coordinator, 7] + 1,
             answer=OpResult(), steps=own if commit else (),
         )  # fmt: skip
-        decided = self.send(coordinator, wish)
+        decided = self.send(coordinator, proposal)
         assert isinstance(decided, Decided)
         state = read.session(self.world.kvs[coordinator], 7)
         assert state is not None
@@ -205,8 +205,8 @@ class Cluster:
             finish = TxnFinish(txid=txid, commit=decided.commit, token=tokens.get(shard, 0))
             self.send(shard, finish)
             yield
-        if decided.commit and made:
-            self.directories.append(made)
+        if decided.commit and created:
+            self.directories.append(created)
         self.forgotten.add(txid)
         for shard in [coordinator, *plan]:
             self.send(shard, TxnForget(txid=txid))
@@ -220,7 +220,7 @@ class Cluster:
         return {other: [make], home(parent): [attach]}
 
     def note(self, txid: bytes, *, commit: bool) -> None:
-        """A transaction is decided once."""
+        """Record a transaction's decision, and check that it never changes."""
         assert self.committed.setdefault(txid, commit) == commit
         self.counts["commit" if commit else "abort"] += 1
 
@@ -236,8 +236,8 @@ class Cluster:
             create = Create(parent=parent, name=name, mode=mode, uid=0, gid=0)
             result = self.world.ops(create, shard=shard)[0]
             if result.error is None:
-                made = self.directories if kind == "mkdir" else self.files
-                made.append(result.attrs[0].ino)
+                created = self.directories if kind == "mkdir" else self.files
+                created.append(result.attrs[0].ino)
             return
         if kind == "unlink":
             self.world.ops(Unlink(parent=parent, name=name), shard=shard)
@@ -255,13 +255,13 @@ class Cluster:
             self.counts["moved"] += 1
 
     def resolve(self) -> None:
-        """Settle everything in doubt by asking its coordinator to abort."""
+        """Resolve each in-doubt transaction by proposing an abort to its coordinator."""
         for shard, kv in enumerate(self.world.kvs):
             for txn in read.open_transactions(kv):
                 if txn.phase is not Phase.PREPARED:
                     continue
-                wish = TxnDecide(txid=txn.txid, commit=False)
-                decided = self.send(txn.coordinator, wish)
+                proposal = TxnDecide(txid=txn.txid, commit=False)
+                decided = self.send(txn.coordinator, proposal)
                 if txn.txid in self.forgotten:
                     assert not decided.commit, "a late preparation only aborts"
                 else:
@@ -273,8 +273,8 @@ class Cluster:
         late, self.late = self.late, []
         self.random.shuffle(late)
         for shard, command in late:
-            wish = isinstance(command, TxnDecide) and command.seq
-            if not (wish and command.txid in self.forgotten):
+            proposal = isinstance(command, TxnDecide) and command.seq
+            if not (proposal and command.txid in self.forgotten):
                 self.world.apply(shard, command)
 
     def run(self, steps: int, *, die: float) -> None:
@@ -305,7 +305,7 @@ class Cluster:
         self.forget()
 
     def forget(self) -> None:
-        """Forget all, decisions first; nothing is left of any transaction."""
+        """Forget all transactions, decisions first, and check that no record remains."""
         for txid in {t.txid for kv in self.world.kvs for t in read.open_transactions(kv)}:
             order = sorted(
                 range(SHARDS),

@@ -31,7 +31,7 @@ def change(kv: Writer, changes: list[tuple[bytes, bytes | None]]) -> None:
 
 
 def trail(kv: Writer, start: bytes, end: bytes, *, reverse: bool) -> list[tuple[bytes, bytes]]:
-    """Scan while changing what lies ahead: what is seen must not depend on flushes."""
+    """Scan a range while modifying it; the result must not depend on flushes."""
     seen = []
     for key, value in kv.scan(start, end, reverse=reverse):
         seen.append((key, value))
@@ -116,7 +116,7 @@ class StateMachine(RuleBasedStateMachine):
 
     @rule()
     def crash(self) -> None:
-        """Lose memory: what was flushed last is there, whole commands only."""
+        """Restart from disk, and check that exactly the last flushed commands remain."""
         self.store.close()
         self.store = LmdbStore(self.path, sync=False)
         self.state = State(self.store)

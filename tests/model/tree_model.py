@@ -1,4 +1,4 @@
-"""A POSIX tree in dictionaries: what a shard must be indistinguishable from."""
+"""An in-memory POSIX tree: the reference model for shard tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ LINK_MAX = 65_000
 
 @dataclass
 class Node:
-    """An inode of the model; `data` spells a file out byte by byte."""
+    """An inode of the model; `data` has one element per byte of the file."""
 
     kind: str
     mode: int
@@ -97,39 +97,39 @@ def link(node: Node, parent: Node, name: bytes) -> None:
 
 
 def rename(old: Node, name: bytes, new: Node, new_name: bytes, flags: int) -> Node | None:
-    """Give the inode that was replaced, if any."""
+    """Rename an entry in the model, and return the replaced inode, if any."""
     directory(old), directory(new)
     source = _entry(old, name)
-    there = new.entries.get(new_name)
-    if flags == 1 and there is not None:
+    existing = new.entries.get(new_name)
+    if flags == 1 and existing is not None:
         raise Refusal(errno.EEXIST)
     if flags == 2:
-        if there is None:
+        if existing is None:
             raise Refusal(errno.ENOENT)
         if source.kind == "dir" and _above(source, new):
             raise Refusal(errno.EINVAL)
-        if there.kind == "dir" and _above(there, old):
+        if existing.kind == "dir" and _above(existing, old):
             raise Refusal(errno.EINVAL)
-        old.entries[name], new.entries[new_name] = there, source
-        _settle(source, new), _settle(there, old)
+        old.entries[name], new.entries[new_name] = existing, source
+        _settle(source, new), _settle(existing, old)
         return None
-    if there is source:
+    if existing is source:
         return None
     if source.kind == "dir" and _above(source, new):
         raise Refusal(errno.EINVAL)
-    if there is not None:
-        if source.kind == "dir" and there.kind != "dir":
+    if existing is not None:
+        if source.kind == "dir" and existing.kind != "dir":
             raise Refusal(errno.ENOTDIR)
-        if source.kind != "dir" and there.kind == "dir":
+        if source.kind != "dir" and existing.kind == "dir":
             raise Refusal(errno.EISDIR)
-        if there.entries:
+        if existing.entries:
             raise Refusal(errno.ENOTEMPTY)
-        there.nlink -= 1
-        there.removed = there.kind == "dir"
+        existing.nlink -= 1
+        existing.removed = existing.kind == "dir"
     del old.entries[name]
     new.entries[new_name] = source
     _settle(source, new)
-    return there
+    return existing
 
 
 def write(node: Node, offset: int, data: list[tuple[int, int] | None]) -> None:

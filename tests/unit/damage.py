@@ -1,4 +1,4 @@
-"""What the tests of decoders share: good input with damage, and a bound on what reading costs."""
+"""Shared tools for decoder tests: strategies for corrupted input, and a CPU time limit."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ seeded = settings(
     suppress_health_check=[HealthCheck.too_slow],
 )  # fmt: skip
 DIGITS = "9" * 5000
-"""More than `int` reads."""
+"""A number with more digits than `int` accepts."""
 ODD = (
     b"", b"\0", b"\r\n", b"\n", b" ", b"\xff", "\u20ac".encode(), b"%ff", b"%0d%0a", b"%00", b"-1",
     b"0", b"9" * 25, DIGITS.encode(), b"/", b"..", b"*", b'"', b"\\", b"[", b"<", b"&", b";", b",",
 )  # fmt: skip
-"""What readers of texts stumble over."""
+"""Byte sequences that commonly break text parsers."""
 
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=8),
@@ -29,7 +29,7 @@ json_values = st.recursive(
 
 
 def spliced(good: bytes, odd: Sequence[bytes] = ODD) -> st.SearchStrategy[bytes]:
-    """Give good bytes with up to three stretches replaced."""
+    """Return a strategy that replaces up to three ranges of valid input."""
     put = st.sampled_from(odd) | st.binary(max_size=3)
     change = st.tuples(st.sampled_from(range(len(good) + 1)), st.sampled_from([0, 1, 4, 999]), put)
 
@@ -44,7 +44,7 @@ def spliced(good: bytes, odd: Sequence[bytes] = ODD) -> st.SearchStrategy[bytes]
 
 @contextmanager
 def quickly(seconds: float = 1.0) -> Iterator[None]:
-    """Fail when the block takes so much processor time, which other processes do not add to."""
+    """Fail if the block uses more than `seconds` of this process's CPU time."""
     begun = time.process_time()
     yield
     assert time.process_time() - begun < seconds

@@ -10,5 +10,5 @@ FAST = 3
 
 
 def seeds(count: int) -> list[Any]:
-    """Give `count` seeds to parametrize a test with."""
+    """Return`count` seeds to parametrize a test with."""
     return [*range(FAST), *(pytest.param(n, marks=pytest.mark.slow) for n in range(FAST, count))]

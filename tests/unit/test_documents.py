@@ -1,4 +1,4 @@
-"""Pages describe today's product: no diary in them, and every link between them leads somewhere."""
+"""The manual contains no development history and no broken links."""
 
 import re
 from pathlib import Path
@@ -28,27 +28,27 @@ def diary(text):
 
 
 def anchors(path):
-    """Headings as links name them: small, without signs, with `-` for blanks."""
+    """Return the link anchors of a Markdown file's headings."""
     titles = re.findall(r"^#+ (.*)$", path.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=ids)
-def test_a_page_is_no_diary_and_its_links_lead_somewhere(page):
+def test_a_page_has_no_history_and_no_broken_links(page):
     text = page.read_text()
     assert diary(text) == []
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
         if re.match(r"[a-z]+:", link):
             continue
         target, _, anchor = link.partition("#")
-        found = (page.parent / target).resolve() if target else page
-        assert found.exists(), link
+        destination = (page.parent / target).resolve() if target else page
+        assert destination.exists(), link
         installed = page.is_relative_to(TOP / "docs")
-        assert not installed or found.is_relative_to(TOP / "docs"), f"{link}: not installed"
-        assert not anchor or anchor in anchors(found), link
+        assert not installed or destination.is_relative_to(TOP / "docs"), f"{link}: not installed"
+        assert not anchor or anchor in anchors(destination), link
 
 
-def test_code_refers_to_pages_that_are_there():
+def test_code_refers_to_pages_that_exist():
     sources = [p for name in ("cfs", "tests", "bench") for p in (TOP / name).rglob("*.py")]
     assert [
         (ids(path), page)
@@ -58,31 +58,33 @@ def test_code_refers_to_pages_that_are_there():
     ] == []
 
 
-def spelled_out(path):
-    """Every path of one like `fs/{meta,client}/leases.py`."""
-    found = re.search(r"\{([^{}]*)\}", path)
-    if not found:
+def expand_braces(path):
+    """Expand the braces in a path such as `fs/{meta,client}/leases.py`."""
+    braces = re.search(r"\{([^{}]*)\}", path)
+    if not braces:
         return [path]
-    parts = (path[: found.start()] + one + path[found.end() :] for one in found[1].split(","))
-    return [whole for part in parts for whole in spelled_out(part)]
+    parts = (
+        path[: braces.start()] + choice + path[braces.end() :] for choice in braces[1].split(",")
+    )
+    return [whole for part in parts for whole in expand_braces(part)]
 
 
-def test_pages_name_modules_that_are_there():
+def test_pages_name_modules_that_exist():
     tops = (TOP / name for name in ("bench", "cfs", "tests"))
-    known = [f"/{ids(path)}" for top in tops for path in top.rglob("*.py")]
+    modules = [f"/{ids(path)}" for top in tops for path in top.rglob("*.py")]
     named = {
         (ids(page), path)
         for page in PAGES
         for quoted in re.findall(r"`([\w./{},-]+\.py)`", page.read_text())
-        for path in spelled_out(quoted)
+        for path in expand_braces(quoted)
     }
     assert len(named) > 50
-    assert [(page, p) for page, p in named if not any(k.endswith(f"/{p}") for k in known)] == []
+    assert [(page, p) for page, p in named if not any(k.endswith(f"/{p}") for k in modules)] == []
 
 
 @pytest.mark.parametrize(
-    "said",
+    "text",
     ["since 2026-03-01", "in May 2026", "as of b74563b", "see #22", "issue 22", "decision 0501"],
 )
-def test_a_diary_is_told(said):
-    assert diary(said)
+def test_history_references_are_detected(text):
+    assert diary(text)

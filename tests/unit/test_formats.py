@@ -1,4 +1,4 @@
-"""What later software wrote is named, what is damaged is damaged: for every format there is.
+"""Every stored format distinguishes a newer version from corrupt data.
 
 A format that is not in the table, or has no specimen here, fails.
 """
@@ -52,12 +52,12 @@ OTHERS = {
     "cfs/core/meta/versions.py": "of what snapshots keep",
     "cfs/fs/gateway/s3/objects/versions.py": "of objects",
 }
-"""Modules with a version that is none of a format of ours."""
+"""Modules whose version constants do not belong to a CFS format."""
 LITERAL = re.compile(
     r"^(_?(?!\w*_MIN)\w*(?:VERSION|FORMAT|PROTOCOL|MAGIC)\w*)(?:: .*)? = (?:\d|b?[\"'])",
     re.MULTILINE,
 )
-"""A version that a module gives itself."""
+"""Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.door": "test_relay",
 }
@@ -65,14 +65,14 @@ ELSEWHERE = {
 
 
 def later(module, name, make):
-    """Have a module write version 2 of what it owns."""
+    """Call `make` with a module's format version patched to 2."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, name, 2)
         return make()
 
 
 class Memory(MemoryDirectory):
-    """A directory with one file, and a note of the same bytes."""
+    """An in-memory directory with one file, which also acts as a `Note` with those bytes."""
 
     def __init__(self, name, data):
         super().__init__()
@@ -87,12 +87,12 @@ class Memory(MemoryDirectory):
 
 
 def kept(value):
-    """Give a value as the store keeps it."""
+    """Return a value with the checksum prefix that the LMDB store adds."""
     return struct.pack("<I", lmdb_store._crc(b"key", value)) + value
 
 
 def stored(read):
-    """Read a value that the store kept."""
+    """Wrap a decoder so that it first verifies the LMDB store's checksum."""
     return lambda data: read(lmdb_store._check(Path("data.mdb"), b"key", data))
 
 
@@ -120,8 +120,8 @@ def json(**members):
 
 
 def disk_identity():
-    made = identity.Identity(format=2, cluster_id="aa", node_id=1, disk_id="bb")
-    return msgspec.json.encode(msgspec.structs.replace(made, check=made.checksum()))
+    unchecked = identity.Identity(format=2, cluster_id="aa", node_id=1, disk_id="bb")
+    return msgspec.json.encode(msgspec.structs.replace(unchecked, check=unchecked.checksum()))
 
 
 def fragments(data):
@@ -248,7 +248,7 @@ SPECIMENS = {
         lambda data: wrapping.unwrap(KEY, data, purpose="key"),
     ),
 }  # fmt: skip
-"""By module: bytes of a later version, and how they are read."""
+"""For each format's module, a generator of newer-version bytes and their decoder."""
 COVERED = {
     "cfs.fs.meta.log.wal_format": slice(
         24, None
@@ -258,13 +258,13 @@ COVERED = {
     "cfs.fs.kv.pages": slice(24, 32),
     "cfs.net.hello": slice(40),  # what follows is under TLS alone
 }
-"""Bytes in which damage hides the later version; else all."""
+"""The byte range in which to flip bits, for formats where that is not the entire input."""
 BY_NAME = {"version", "protocol"}
-"""Why a connection ends with one who speaks later versions."""
+"""The disconnect reasons for a peer that uses a newer protocol version."""
 
 
 def outcome(read, data):
-    """Tell how bytes are taken: `newer`, or anything else."""
+    """Decode bytes and classify the result as `newer`, `damaged` or `read`."""
     try:
         read(data)
     except CfsError as error:
@@ -274,7 +274,7 @@ def outcome(read, data):
 
 
 @pytest.mark.parametrize("module", SPECIMENS)
-def test_a_later_version_is_named_and_a_flipped_bit_is_not_taken_for_one(module):
+def test_a_newer_version_is_distinguished_from_a_flipped_bit(module):
     make, read = SPECIMENS[module]
     whole = make()
     assert outcome(read, whole) == "newer"
@@ -292,10 +292,10 @@ def test_a_later_version_is_named_and_a_flipped_bit_is_not_taken_for_one(module)
 
 
 @pytest.mark.parametrize("name", ["map", "identity/member"])
-def test_a_later_directory_is_named_and_a_flipped_bit_is_not_taken_for_one(name, tmp_path):
+def test_a_newer_node_directory_is_distinguished_from_a_flipped_bit(name, tmp_path):
     def read(data):
-        found = home(tmp_path, name, data)
-        return found.load_map() if name == "map" else found.membership()
+        directory = home(tmp_path, name, data)
+        return directory.load_map() if name == "map" else directory.membership()
 
     whole = with_check(b"\x63later")
     assert outcome(read, whole) == "newer"

@@ -1,6 +1,6 @@
-"""What the product says to people has a next action, and the page on trouble knows each sentence.
+"""Errors name a next action, and the troubleshooting page covers every status problem.
 
-Read from the source, where values stand as `…`; the page writes `…` for them, too.
+Messages are read from the source, with interpolated values replaced by `…`, as on the page.
 """
 
 import ast
@@ -21,12 +21,12 @@ PARTS = (
     conditions._empty_nodes, conditions._refused, relinker._unfinished, figures,
     engine.Disk._fence, engine.Disk._rebuild, engine.Disk.read,
 )  # fmt: skip
-"""What writes sentences of the status for the functions that make a `Problem` of them."""
-GOES_ON = re.compile(r"^(?:choose|name) |[;:?] ?\S|…\)?$")
+"""Additional code that produces the text of status problems."""
+HAS_ACTION = re.compile(r"^(?:choose|name) |[;:?] ?\S|…\)?$")
 
 
 def text_of(node):
-    """A text with its values as `…`; None for anything else."""
+    """Return a string expression's text with values as `…`, or None for other AST nodes."""
     match node:
         case ast.Constant(value=str(text)):
             return text
@@ -34,53 +34,53 @@ def text_of(node):
             return "".join(text_of(part) or "…" for part in parts)
         case ast.BinOp(left=left, op=ast.Add(), right=right):
             both = text_of(left), text_of(right)
-            return None if both == (None, None) else "".join(one or "…" for one in both)
+            return None if both == (None, None) else "".join(item or "…" for item in both)
     return None
 
 
 def texts(node):
-    """Every text below a node, each whole, and none that describes code."""
-    found = text_of(node)
-    if found is not None:
-        yield found
+    """Yield every complete string expression below an AST node, except docstrings."""
+    text = text_of(node)
+    if text is not None:
+        yield text
         return
     for child in ast.iter_child_nodes(node):
         if not (isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)):
             yield from texts(child)
 
 
-def said_by_the_status():
-    """Sentences that name a fact and, behind a colon, what to do; `{}` marks parts of others."""
+def status_messages():
+    """Yield the status messages of the form "fact: action", skipping `{}` templates."""
     sources = [ast.parse(textwrap.dedent(inspect.getsource(part))) for part in PARTS]
     for path in (TOP / "cfs/fs/root").rglob("*.py"):
         functions = [n for n in ast.parse(path.read_text()).body if isinstance(n, ast.FunctionDef)]
-        sources += [one for one in functions if "Problem(" in ast.unparse(one)]
+        sources += [item for item in functions if "Problem(" in ast.unparse(item)]
     for source in sources:
         for text in texts(source):
             if ": " in text and "{}" not in text and len(re.findall(r"[a-z]{2,}", text)) > 2:
                 yield text
 
 
-def on_the_page():
-    """What the first cells of the page's first table quote, as patterns."""
+def documented_messages():
+    """Yield each message quoted in the troubleshooting table, with a pattern for it."""
     table = PAGE.read_text().partition("## What programs see")[0]
     for row in re.findall(r"^\| (`.*?) \| ", table, re.MULTILINE):
         for quoted in re.findall(r"`([^`]+)`", row):
             yield quoted, re.compile(".*".join(map(re.escape, quoted.strip("… ").split("…"))))
 
 
-def test_the_page_knows_what_the_status_says_and_nothing_else():
-    said, known = list(said_by_the_status()), list(on_the_page())
-    assert len(said) > 40
-    assert [s for s in said if not any(pattern.search(s) for _, pattern in known)] == []
-    assert [q for q, pattern in known if not any(pattern.search(s) for s in said)] == []
+def test_the_troubleshooting_page_lists_exactly_the_status_messages():
+    messages, documented = list(status_messages()), list(documented_messages())
+    assert len(messages) > 40
+    assert [s for s in messages if not any(pattern.search(s) for _, pattern in documented)] == []
+    assert [q for q, pattern in documented if not any(pattern.search(s) for s in messages)] == []
 
 
 @pytest.mark.parametrize("path", sorted((TOP / "cfs/cli").rglob("*.py")), ids=lambda p: p.stem)
-def test_an_error_of_a_command_goes_on_after_the_fact(path):
-    """As in "X is not mounted; see 'mount'": STYLE is object, fact, next action."""
+def test_command_errors_name_a_next_action(path):
+    """An error names object, fact and next action, as in "X is not mounted; see 'mount'"."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Raise) and isinstance(node.exc, ast.Call) and node.exc.args:
             ours = getattr(node.exc.func, "id", "") != "TypeError"
             text = text_of(node.exc.args[0]) if ours else None
-            assert text is None or GOES_ON.search(text), f"line {node.lineno}: {text}"
+            assert text is None or HAS_ACTION.search(text), f"line {node.lineno}: {text}"

@@ -1,4 +1,4 @@
-"""What is installed has no more power than it needs, and is what the lock names."""
+"""The services run with minimal privileges, and dependencies are locked by hash."""
 
 import re
 import tomllib

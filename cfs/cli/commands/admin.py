@@ -1,4 +1,4 @@
-"""`cfs admin`: what an operator does to a running cluster."""
+"""`cfs admin`: maintenance of a running cluster."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ from cfs.fs.node.quantity import parse_profile, parse_rate, seconds_of, share_of
 
 WIDTH = 100
 
-app = typer.Typer(help="Look after a running cluster.", no_args_is_help=True)
+app = typer.Typer(
+    help="Maintain the cluster: jobs, scrub, rebalance, backup, upgrade.", no_args_is_help=True
+)
 app.command("jobs")(jobs.list_jobs)
 app.add_typer(jobs.app, name="job")
 app.command("scrub")(scrub.scrub)
@@ -42,7 +44,7 @@ app.command("backup")(backup.backup)
 app.command("restore")(restore.restore)
 app.add_typer(admin_node.app, name="node")
 app.add_typer(upgrade.app, name="upgrade")
-profile_app = typer.Typer(help="Show or change the erasure profile.", no_args_is_help=True)
+profile_app = typer.Typer(help="Show or change the erasure coding profile.", no_args_is_help=True)
 app.add_typer(profile_app, name="profile")
 
 
@@ -54,7 +56,11 @@ def rebalance(
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Give every storage node its share of the data, by its weight, moving as little as can be."""
+    """Rebalance data across the storage nodes in proportion to their weights.
+
+    Run this after adding a node or changing a weight or failure domain. It moves as little data as
+    possible.
+    """
     plan = ask_admin(directory, admin.RebalancePlan())
     if as_json and dry_run:
         typer.echo(json.dumps(admin.plain(plan), indent=2))
@@ -62,7 +68,7 @@ def rebalance(
         show_plan(plan)
     if dry_run:
         return
-    if _joined_in(directory, "rebalance", rate=max_rate, as_json=as_json, detach=detach):
+    if _attach_to_existing(directory, "rebalance", rate=max_rate, as_json=as_json, detach=detach):
         return
     if not plan.moves and not as_json:
         return
@@ -74,55 +80,58 @@ def settings(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Show what `cfs admin set` can change."""
-    found = ask_admin(directory, admin.SettingsGet()).settings
-    typer.echo(json.dumps(found, indent=2) if as_json else _settings_text(found))
+    """Show the cluster settings that `cfs admin set` can change."""
+    values = ask_admin(directory, admin.SettingsGet()).settings
+    typer.echo(json.dumps(values, indent=2) if as_json else _settings_text(values))
 
 
 @app.command("set")
 def set_setting(
-    name: Annotated[str, typer.Argument(help="grace_s, share_max, repair_rate...")],
-    value: Annotated[str, typer.Argument(help="As 50M or none, 10m, 80%; or a number.")],
+    name: Annotated[str, typer.Argument(help="A setting listed by `cfs admin settings`.")],
+    value: Annotated[
+        str, typer.Argument(help="A number, or a value such as 50M, 10m, 80% or none.")
+    ],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Change a setting of the running cluster; counts at once."""
-    known = ask_admin(directory, admin.SettingsGet()).settings
-    if name not in known:
-        raise ConfigurationError(f"there is no setting '{name}'{nearest(name, known)}")
-    number = _setting_of(name, value)
-    found = ask_admin(directory, admin.SettingSet(name=name, value=number)).settings
-    report("set", _settings_text(found), as_json=as_json, name=name, value=found[name])
+    """Change a cluster setting, with immediate effect."""
+    current = ask_admin(directory, admin.SettingsGet()).settings
+    if name not in current:
+        raise ConfigurationError(f"there is no setting '{name}'{nearest(name, current)}")
+    number = _parse_setting(name, value)
+    values = ask_admin(directory, admin.SettingSet(name=name, value=number)).settings
+    report("set", _settings_text(values), as_json=as_json, name=name, value=values[name])
 
 
 @profile_app.command("show")
 def show_profile(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Show the erasure profile in force."""
+    """Show the current erasure coding profile."""
     profile = ask_admin(directory, admin.ProfileGet()).profile
     typer.echo(json.dumps({"profile": profile}) if as_json else profile)
 
 
 @profile_app.command("set")
 def set_profile(
-    profile: Annotated[str, typer.Argument(help="DATA+PARITY, as 2+1 or 4+2.")],
+    profile: Annotated[str, typer.Argument(help="DATA+PARITY, such as 2+1 or 4+2.")],
     directory: Directory = ADMIN,
     max_rate: MaxRate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Change the erasure profile: new data at once, what is stored by a job in the background.
+    """Change the erasure coding profile.
 
-    Refused when there are fewer failure domains than it needs.
+    New data uses the profile immediately, and a background job re-encodes existing data. The change
+    is refused if the cluster has too few failure domains.
     """
     wanted = parse_profile(profile)
     ask_admin(directory, admin.ProfileSet(data=wanted.data, parity=wanted.parity))
-    if _joined_in(directory, "reencode", rate=max_rate, as_json=as_json, detach=detach):
-        return  # what it has passed by is done by the next, which the cluster starts
+    if _attach_to_existing(directory, "reencode", rate=max_rate, as_json=as_json, detach=detach):
+        return  # the cluster starts another job for the data that this one has already passed
     start_and_follow(directory, "reencode", {}, rate=max_rate, as_json=as_json, detach=detach)
 
 
-def _setting_of(name: str, value: str) -> float:
-    """Read a setting's value, by the end of its name. Raises ConfigurationError."""
+def _parse_setting(name: str, value: str) -> float:
+    """Parse a setting's value, with the unit that its name implies. Raises ConfigurationError."""
     if name.endswith("_rate"):
         return float(parse_rate(value))
     try:
@@ -132,48 +141,50 @@ def _setting_of(name: str, value: str) -> float:
             return float(seconds_of(value))
         if name.endswith("_share") or name.startswith("share_"):
             return share_of(value)
-        raise ConfigurationError(f"'{value}' is no number; write one from 0 on") from None
+        raise ConfigurationError(f"'{value}' is not a number; use 0 or more") from None
     if not math.isfinite(number) or number < 0:
-        raise ConfigurationError(f"{name} cannot be {value}; write a number from 0 on")
+        raise ConfigurationError(f"{name} cannot be {value}; use 0 or more")
     return number
 
 
-def _settings_text(found: dict[str, int | float]) -> str:
+def _settings_text(values: dict[str, int | float]) -> str:
     lines = []
-    for name, value in found.items():
+    for name, value in values.items():
         shown = f"{size(int(value))}/s" if name.endswith("_rate") and value else f"{value:g}"
         lines.append(f"{name:16} {shown:>12}   {_MEANING.get(name, '')}")
     return "\n".join(lines)
 
 
-def _joined_in(directory: Path, kind: str, *, rate: str, as_json: bool, detach: bool) -> bool:
-    """Follow the job of a kind that is there already, as fast as one that is asked for.
+def _attach_to_existing(
+    directory: Path, kind: str, *, rate: str, as_json: bool, detach: bool
+) -> bool:
+    """Attach to an unfinished job of the given kind; return False if there is none.
 
-    One that is paused or failed goes on. False: there is none.
+    The job gets the rate limit of a manually started one, and is resumed if paused or failed.
     """
     job = unfinished(directory, kind)
     if job is None:
         return False
     if rate:
-        bound = parse_rate(rate)
+        limit = parse_rate(rate)
     else:
-        bound = int(ask_admin(directory, admin.SettingsGet()).settings["move_rate"])
-    go_on(directory, job, bound)
+        limit = int(ask_admin(directory, admin.SettingsGet()).settings["move_rate"])
+    go_on(directory, job, limit)
     if not as_json:
-        typer.echo(f"job {job.id} is at it already, begun by {job.started_by}")
+        typer.echo(f"job {job.id} is already running, started by {job.started_by}")
     if not detach:
         follow(directory, job.id, as_json=as_json)
     return True
 
 
 _MEANING = {
-    "grace_s": "seconds a node or disk is missing before its data is re-homed",
-    "share_max": "share of a role missing at once beyond which nothing is moved: a network fault",
-    "repair_rate": "bytes a second of a repair that begins",
-    "move_rate": "bytes a second of a drain or rebalance that begins",
-    "warn_share": "a storage disk fuller than this is warned of",
-    "critical_share": "a storage disk fuller than this is warned of urgently",
-    "uneven_share": "a node further off its share than this part of it is evened out; 0: none",
-    "quiet_rate": "bytes a second of what nobody asked for: evening out, compaction",
-    "site_period_s": "how often a site that follows asks for what has changed",
+    "grace_s": "seconds a node or disk may be offline before its data is rebuilt elsewhere",
+    "share_max": "fraction of a role offline beyond which no data is moved (a network fault)",
+    "repair_rate": "rate limit of new repair jobs",
+    "move_rate": "rate limit of new drain and rebalance jobs",
+    "warn_share": "storage disk usage that raises a warning",
+    "critical_share": "storage disk usage that raises a critical alert",
+    "uneven_share": "deviation from a node's fair share that triggers a rebalance; 0 disables it",
+    "quiet_rate": "rate limit of automatic rebalancing and compaction",
+    "site_period_s": "seconds between recovery points fetched by the secondary site",
 }

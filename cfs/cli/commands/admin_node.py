@@ -1,4 +1,4 @@
-"""`cfs admin node`: add, drain, remove, list nodes; their weight and failure domain."""
+"""Node commands that affect data placement: add, drain, remove, set and the usage listing."""
 
 from __future__ import annotations
 
@@ -24,31 +24,36 @@ from cfs.core.place.domains import exposure
 
 app = typer.Typer(help="Add, drain, remove, list nodes.", no_args_is_help=True)
 
-Name = Annotated[str, typer.Argument(help="From `cfs admin node list`.")]
+Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
 
 
 @app.command()
 def add(
-    name: Annotated[str, typer.Argument(help="Name of the new node, unique.")],
+    name: Annotated[str, typer.Argument(help="Unique name of the new node.")],
     role: Annotated[str, typer.Option(help="storage or meta.")] = "storage",
     directory: Directory = ADMIN,
     node_dir: Annotated[
-        Path | None, typer.Option(help="Its directory, on this machine; none: another machine.")
+        Path | None,
+        typer.Option(help="Node directory on this machine. Omit to add another machine."),
     ] = None,
-    host: Annotated[str, typer.Option(help="Address it serves at.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(help="Port it serves at.")] = 0,
+    host: Annotated[str, typer.Option(help="Address at which other nodes reach it.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(help="Port to listen on.")] = 0,
     domain: Domain = "",
     disk: Annotated[
-        list[Path] | None, typer.Option(help="Storage: a disk's directory; repeatable.")
+        list[Path] | None, typer.Option(help="Data directory of a storage disk. Repeatable.")
     ] = None,
-    log_file: Annotated[str, typer.Option(help="Log file; empty: standard error.")] = "",
+    log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Let a new node join; it takes its share of the data with `cfs admin rebalance`."""
+    """Add a storage or metadata node.
+
+    With --node-dir, the node is enrolled on this machine. Otherwise this prints the commands to run
+    on the new machine. Afterwards, `cfs admin rebalance` moves data to a new storage node.
+    """
     if role not in ("storage", "meta"):
         raise Refused(
-            f"a node is storage or meta, not {role}; others join with 'cfs node token' and "
-            "'cfs node join'"
+            f"the role must be storage or meta, not {role}; for other roles use 'cfs "
+            "node token' and 'cfs node join'"
         )
     token = make_token(directory, role)
     if node_dir is None:
@@ -67,8 +72,8 @@ def add(
         disks=tuple(disk or ()), log_file=log_file,
     )  # fmt: skip
     then = "" if role == "meta" else f"\nthen: cfs admin rebalance --dir {directory}"
-    said = f"{name} has joined; start it: cfs serve {role} --dir {node_dir}{then}"
-    report("joined", said, as_json=as_json, name=name, role=role, directory=node_dir)
+    message = f"{name} has joined; start it: cfs serve {role} --dir {node_dir}{then}"
+    report("joined", message, as_json=as_json, name=name, role=role, directory=node_dir)
 
 
 @app.command()
@@ -78,43 +83,50 @@ def drain(
     max_rate: MaxRate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
-    undo: Annotated[bool, typer.Option("--undo", help="Stop, and use the node again.")] = False,  # noqa: FBT002
+    undo: Annotated[bool, typer.Option("--undo", help="Return the node to service.")] = False,  # noqa: FBT002
 ) -> None:
-    """Empty a node: its data moves to others, proven there before it goes here.
+    """Move all data off a node before removing it.
 
-    Redundancy is never below the profile meanwhile; refused when too few domains would be left.
+    Each copy is verified before the original is deleted, so redundancy never drops below the
+    profile. The drain is refused if too few failure domains would remain.
     """
     if undo:
         ask_admin(directory, admin.DrainUndo(node=name))
-        report("returned", f"{name} is in again", as_json=as_json, name=name)
+        report("returned", f"{name} is back in service", as_json=as_json, name=name)
         return
     start_and_follow(
         directory, "drain", {"node": name}, rate=max_rate, as_json=as_json, detach=detach
     )
     if not detach and not as_json:
-        typer.echo(f"{name} is empty; shut it out: cfs admin node remove {name} --dir {directory}")
+        typer.echo(
+            f"{name} is empty; remove it with: cfs admin node remove {name} --dir {directory}"
+        )
 
 
 @app.command()
 def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Forget a node that is empty or out, and refuse its certificates."""
+    """Remove a drained or failed node from the cluster.
+
+    The node must be empty or in the state `out`. Its certificates are revoked.
+    """
     ask_admin(directory, admin.NodeRemove(node=name))
-    said = f"{name} is no part of the cluster any more: stop it and delete its directory"
-    report("removed", said, as_json=as_json, name=name)
+    message = f"{name} was removed from the cluster: stop it and delete its directory"
+    report("removed", message, as_json=as_json, name=name)
 
 
 @app.command("set")
 def set_node(
     name: Name,
     directory: Directory = ADMIN,
-    weight: Annotated[float | None, typer.Option(help="Relative capacity; usual: 1.")] = None,
+    weight: Annotated[float | None, typer.Option(help="Relative capacity, initially 1.")] = None,
     domain: Domain = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would move only.")] = False,  # noqa: FBT002
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would move.")] = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Set a node's weight or failure domain, and show what is to move then.
+    """Set a node's weight or failure domain.
 
-    Data moves with the next `cfs admin rebalance`, replicas of metadata at once.
+    Shows the resulting data movement. Metadata replicas move immediately; file data moves with the
+    next `cfs admin rebalance`.
     """
     path = domain or None
     plan = ask_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=weight))
@@ -125,13 +137,15 @@ def set_node(
         return
     show_plan(plan)
     if plan.replicas:
-        typer.echo(f"{plan.replicas} replicas of metadata move")
+        typer.echo(f"{plan.replicas} metadata replicas move")
     if dry_run:
-        typer.echo("nothing is changed: this is how it would be")
+        typer.echo("dry run: nothing is changed")
     elif plan.moves:
-        typer.echo(f"{name} is set; set others, then: cfs admin rebalance --dir {directory}")
+        typer.echo(
+            f"{name} is updated; to move the data, run: cfs admin rebalance --dir {directory}"
+        )
     else:
-        typer.echo(f"{name} is set")
+        typer.echo(f"{name} is updated")
 
 
 @app.command("list")
@@ -139,9 +153,9 @@ def list_nodes(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List nodes: state, failure domain, weight, placement groups or replicas, bytes stored."""
-    found = fetch(directory)
-    rows = node_rows(found)
+    """List nodes with their state, weight and stored data."""
+    status = fetch(directory)
+    rows = node_rows(status)
     if as_json:
         typer.echo(json.dumps(rows, indent=2))
         return
@@ -153,20 +167,20 @@ def list_nodes(
         table.add_row(*(one_line(row[c]) for c in tuple(row)[:-1]), stored)
     console = Console(width=WIDTH)
     console.print(table)
-    paths = {n.node_id: n.domain for n in found.map.nodes if n.role == "storage"}
-    for line in exposed(exposure(found.map.placement, paths), found.map.profile.parity):
+    paths = {n.node_id: n.domain for n in status.map.nodes if n.role == "storage"}
+    for line in exposed(exposure(status.map.placement, paths), status.map.profile.parity):
         console.print(line)
 
 
-def node_rows(found: Status) -> list[dict[str, Any]]:
-    """Give the nodes with what they hold."""
+def node_rows(status: Status) -> list[dict[str, Any]]:
+    """Return one table row per node, with its placement groups and stored bytes."""
     rows = []
-    for node, shown in zip(found.map.nodes, found.nodes, strict=True):
-        lists = found.map.placement if node.role == "storage" else [
-            g.voters + g.learners for g in found.map.groups
+    for node, node_status in zip(status.map.nodes, status.nodes, strict=True):
+        lists = status.map.placement if node.role == "storage" else [
+            g.voters + g.learners for g in status.map.groups
         ]  # fmt: skip
-        store = shown.heartbeat.store if shown.heartbeat is not None else None
-        parties = [(m.source, m.target) for m in found.map.moves]
+        store = node_status.heartbeat.store if node_status.heartbeat is not None else None
+        parties = [(m.source, m.target) for m in status.map.moves]
         rows.append(
             {
                 "name": node.name,

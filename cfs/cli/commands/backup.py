@@ -6,7 +6,7 @@
 Pieces are cut where the keys say so, not where the bytes fall, so what did not change since the
 last backup gives the same pieces, and they are there already. A manifest is written last, durably,
 and only after the digest of what was written matched the one the cluster keeps: a backup is whole
-or it is not there. Memory: `AT_ONCE` pieces. One that was interrupted goes on where it was: what
+or it is not there. Memory: `CONCURRENT_WRITES` pieces. One that was interrupted goes on where it was: what
 was written is there. Each group is of one instant; the instants of the groups lie
 milliseconds apart, however long the backup takes, so an operation across shards in between may be
 half in it: `cfs admin fsck` after a restore says so. A group whose node is restarted meanwhile is
@@ -78,21 +78,21 @@ from cfs.net.wrapping import MASTER_KEY_BYTES
 PIECE_BYTES_MIN = 64 << 10
 PIECE_BYTES_MAX = 1 << 20
 UNPACKED_BYTES_MAX = 64 << 20
-"""No piece is as long: its last record may take it beyond `PIECE_BYTES_MAX`."""
-CUT_OF = 256
-"""One key in so many may end a piece."""
+"""Upper bound on a decompressed piece, whose last record may exceed `PIECE_BYTES_MAX`."""
+BOUNDARY_ONE_IN = 256
+"""On average, one key in this many is a possible piece boundary."""
 ASK_S = 30.0
 BEGIN_S = 120.0
-"""How long a group may be without a leader."""
+"""How long to wait for a Raft group to elect a leader."""
 PAUSE_S = 0.25
 ATTEMPTS = 40
 TRIES = 10
-"""Of one group: each node that is restarted meanwhile costs one."""
+"""Maximum attempts to export one Raft group; each node restart uses up one."""
 _FORMAT = Format("a backup", "nothing is restored", levels=())
 KEEP_OPEN_S = 30.0
-"""A quarter of what a node waits for a silent client."""
-AT_ONCE = 8
-"""Pieces being written together: a bucket answers after tens of milliseconds."""
+"""Keep-alive interval of export streams: a quarter of the node's idle timeout."""
+CONCURRENT_WRITES = 8
+"""Number of pieces written concurrently, to hide an object store's latency."""
 MASTER_KEY = "master.key"
 _OLDER_KEYS = "keys"
 _MASK = (1 << 128) - 1
@@ -103,126 +103,137 @@ _T = TypeVar("_T")
 
 def backup(
     dest: Annotated[
-        str, typer.Argument(help="A directory or s3://BUCKET/PREFIX, always the same.")
+        str, typer.Argument(help="A directory or s3://BUCKET/PREFIX. Reuse it for every backup.")
     ],
     with_key: Annotated[
         Path | None,
-        typer.Option("--with-key", help="A metadata node's directory: put its master key in, too."),
+        typer.Option(
+            "--with-key", help="Also save the master key from this metadata node directory."
+        ),
     ] = None,
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
     rate: Annotated[
-        str, typer.Option("--max-rate", help="Bytes a second: 50M, 1G, none.")
+        str, typer.Option("--max-rate", help="Rate limit in bytes per second: 50M, 1G or none.")
     ] = "none",
     as_json: Events = False,  # noqa: FBT002
     directory: AdminDirectory = ADMIN,
 ) -> None:
-    """Back the metadata up, online; only what changed since the last time is written."""
-    known = configuration_of(directory).s3 if dest.startswith("s3://") else None
-    place = open_place(dest, endpoint, region, credentials, known)
-    say_proxy(place)
-    made = run_once(_run, directory, place, parse_rate(rate), as_json)
+    """Back up the metadata, online and incrementally.
+
+    This is not a backup of your files. It saves directory entries, attributes and extent maps,
+    unencrypted, in case all metadata nodes are lost. Restoring it requires the storage nodes and
+    the master key.
+    """
+    section = configuration_of(directory).s3 if dest.startswith("s3://") else None
+    objects = open_place(dest, endpoint, region, credentials, section)
+    say_proxy(objects)
+    summary = run_once(_run, directory, objects, parse_rate(rate), as_json)
     if with_key is not None:
-        keep_key(place, NodeDirectory(with_key).settled_master_key())
-    has_key = key_of(place, root_state(place, read_manifest(place, made["name"]))) is not None
-    said = (
-        f"{made['name']}: {made['records']} records of {made['groups']} groups in "
-        f"{made['pieces']} pieces, {made['new']} of them new ({made['new_bytes']} bytes)\n"
+        keep_key(objects, NodeDirectory(with_key).settled_master_key())
+    has_key = (
+        key_of(objects, root_state(objects, read_manifest(objects, summary["name"]))) is not None
     )
-    if made["later"]:
-        said += (
-            "metadata nodes were restarted meanwhile, so some groups are of a later moment than "
-            "others: back up again, or run cfs admin fsck after a restore\n"
+    message = (
+        f"{summary['name']}: {summary['records']} records of {summary['groups']} groups in "
+        f"{summary['pieces']} pieces, {summary['new']} of them new ({summary['new_bytes']} bytes)\n"
+    )
+    if summary["later"]:
+        message += (
+            "metadata nodes restarted during the backup, so some groups were captured "
+            "later than others: back up again, or run cfs admin fsck after a restore\n"
         )
-    said += (
-        f"the master key is in {dest}/{MASTER_KEY}: guard it as you guard the cluster"
+    message += (
+        f"the master key is in {dest}/{MASTER_KEY}: protect it, because it decrypts all data"
         if has_key
-        else "the master key is not in it: keep it apart (cfs key split)"
+        else "the master key is not in the backup: store it separately (cfs key split)"
     )
-    report("backup", said, as_json=as_json, **made, master_key=has_key)
+    report("backup", message, as_json=as_json, **summary, master_key=has_key)
 
 
-def keep_key(place: Objects, key: bytes) -> None:
-    """Keep the master key beside the backups; one that opens older ones stays."""
-    if place.has(MASTER_KEY) and (older := place.get(MASTER_KEY)) != key:
-        place.put(f"{_OLDER_KEYS}/{mark(older)}", older)
-    place.put(MASTER_KEY, key)
+def keep_key(objects: Objects, key: bytes) -> None:
+    """Store the master key with the backups, keeping the previous key for older backups."""
+    if objects.has(MASTER_KEY) and (older := objects.get(MASTER_KEY)) != key:
+        objects.put(f"{_OLDER_KEYS}/{mark(older)}", older)
+    objects.put(MASTER_KEY, key)
 
 
-def key_of(place: Objects, state: Reader) -> bytes | None:
-    """Find the master key that opens a backup among those beside it."""
-    names = [MASTER_KEY] if place.has(MASTER_KEY) else []
+def key_of(objects: Objects, state: Reader) -> bytes | None:
+    """Return the stored master key that decrypts a backup's secrets, or None."""
+    names = [MASTER_KEY] if objects.has(MASTER_KEY) else []
     authority = read_secret(state, records.SECRET_CA)
-    for name in (*names, *place.names(_OLDER_KEYS)):
-        key = place.get(name)
+    for name in (*names, *objects.names(_OLDER_KEYS)):
+        key = objects.get(name)
         if len(key) == MASTER_KEY_BYTES and Vault.opens(key, records.SECRET_CA, authority):
             return key
     return None
 
 
-def root_state(place: Objects, manifest: dict[str, Any]) -> MemoryStore:
-    """Read the root group's state of a backup."""
+def root_state(objects: Objects, manifest: dict[str, Any]) -> MemoryStore:
+    """Load the root group's state from a backup."""
     state = MemoryStore()
-    for page in read_records(place, manifest["groups"]["0"]["pieces"]):
+    for page in read_records(objects, manifest["groups"]["0"]["pieces"]):
         state.write(page, sync=False)
     return state
 
 
-async def _run(directory: Path, place: Objects, rate: int, as_json: bool) -> dict[str, Any]:  # noqa: FBT001
+async def _run(directory: Path, objects: Objects, rate: int, as_json: bool) -> dict[str, Any]:  # noqa: FBT001
     process = Process(directory)
     async with open_tasks() as tasks:
         await tasks.start(process.pool.run)
         await process.view.refresh()
-        if isinstance(place, Directory):
-            await _check_apart(process, Path(place.place))
-        before = await trio.to_thread.run_sync(place.names, "manifests")
+        if isinstance(objects, Directory):
+            await _check_apart(process, Path(objects.place))
+        before = await trio.to_thread.run_sync(objects.names, "manifests")
         total = 0
         if before:
-            with contextlib.suppress(Corrupt, Refused):  # it only says how much is to come
-                manifest = await trio.to_thread.run_sync(read_manifest, place)
+            with contextlib.suppress(Corrupt, Refused):  # only needed for the progress estimate
+                manifest = await trio.to_thread.run_sync(read_manifest, objects)
                 total = sum(group["records"] for group in manifest["groups"].values())
         with Meter("backup", unit="records", total=total, as_json=as_json) as meter:
-            made = await Backup(process, place, meter, Pace(lambda: rate, lambda: False)).make()
+            summary = await Backup(
+                process, objects, meter, Pace(lambda: rate, lambda: False)
+            ).make()
         await process.view.settle()
         tasks.cancel_scope.cancel()
-    return made
+    return summary
 
 
 async def _check_apart(process: Process, path: Path) -> None:
-    """Raise Refused for a directory on the file system that is backed up, however it got there.
+    """Raise Refused if the backup directory is on the file system being backed up.
 
-    Links, bind mounts, other clients and other machines in between may hide it. So a file is made
-    there, and the cluster is asked whether it has it.
+    Symbolic links, bind mounts, other clients and re-exports can hide that. The check therefore
+    creates a file in the directory and looks it up in the cluster.
     """
-    with _mark(path) as (parent, name):
-        found = await _has_entry(process, parent, name)
-    if found:
+    with _probe_file(path) as (parent, name):
+        is_inside = await _has_entry(process, parent, name)
+    if is_inside:
         raise Refused(
-            f"{path} lies on the file system that is backed up, and would be lost with it: choose "
-            "a place on another disk, or a bucket"
+            f"{path} is on the file system that is backed up, and would be lost with "
+            "it: choose another disk, or a bucket"
         )
 
 
 @contextlib.contextmanager
-def _mark(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Make a file where a path is or will be; give its directory's inode, and its name."""
-    there = path.absolute()
-    while not there.is_dir():
-        there = there.parent
+def _probe_file(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Create a temporary file in the nearest existing directory; yield parent inode and name."""
+    existing = path.absolute()
+    while not existing.is_dir():
+        existing = existing.parent
     try:
-        mark = tempfile.NamedTemporaryFile(dir=there, prefix=".cfs-backup-")  # noqa: SIM115 - below
+        mark = tempfile.NamedTemporaryFile(dir=existing, prefix=".cfs-backup-")  # noqa: SIM115 - below
         os.fsync(mark.fileno())
     except OSError as error:
         raise Unavailable(
-            f"{there} cannot be written ({error.strerror}); choose another place"
+            f"{existing} cannot be written ({error.strerror}); choose another destination"
         ) from error
     with mark:
-        yield there.stat().st_ino, os.fsencode(Path(mark.name).name)
+        yield existing.stat().st_ino, os.fsencode(Path(mark.name).name)
 
 
 async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
-    """Tell whether the cluster knows a name in the directory with that inode number."""
+    """Return whether the cluster has the entry `name` in the directory with inode `parent`."""
     shard = shard_of(Ino(parent))
     if not 0 < parent < PAST or shard >= process.view.map.shard_count:
         return False
@@ -232,34 +243,36 @@ async def _has_entry(process: Process, parent: int, name: bytes) -> bool:
             group_of(shard), "meta.lookup", request, timeout_s=BEGIN_S, attempt_s=ASK_S
         )
     except FsError:
-        return False  # it has no such directory
+        return False  # the cluster has no such directory
     return reply.entry is not None
 
 
-def say_proxy(place: Objects) -> None:
-    """Tell who else sees what goes to a place, and comes from it."""
-    if place.proxy:
-        said = f"{place.place} is reached through the proxy {place.proxy}, as the environment says"
-        typer.echo(said, err=True)
+def say_proxy(objects: Objects) -> None:
+    """Print a notice if traffic to the object store goes through a proxy."""
+    if objects.proxy:
+        message = (
+            f"{objects.place} is reached through the proxy {objects.proxy}, set in the environment"
+        )
+        typer.echo(message, err=True)
 
 
 class Backup:
-    """One backup."""
+    """One run of a metadata backup."""
 
-    def __init__(self, process: Process, place: Objects, meter: Meter, pace: Pace) -> None:
+    def __init__(self, process: Process, objects: Objects, meter: Meter, pace: Pace) -> None:
         self._process = process
-        self._place = place
+        self._place = objects
         self._meter = meter
         self._pace = pace
-        self._writing = trio.CapacityLimiter(AT_ONCE)
+        self._writing = trio.CapacityLimiter(CONCURRENT_WRITES)
         self._new = self._new_bytes = self._pieces = self._records = 0
         self._later: set[int] = set()
-        """Groups that were begun again: they are of a later instant than the others."""
+        """Raft groups whose export was restarted, and so captured later than the others."""
 
     async def make(self) -> dict[str, Any]:
-        """Make it; give what it came to. Raises the error tree, Corrupt when a digest differs."""
-        known = self._process.view.map
-        numbers = [*range(1, known.shard_count + 1), 0]  # the root last: its numbers only rise
+        """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
+        cluster_map = self._process.view.map
+        numbers = [*range(1, cluster_map.shard_count + 1), 0]  # root last: its counters only rise
         streams = {n: await self._begin(n) for n in numbers}
         groups: dict[str, Any] = {}
         async with open_tasks() as tasks:
@@ -273,9 +286,12 @@ class Backup:
         name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
         manifest = {
             "version": max(group["level"] for group in groups.values()),
-            "cluster": known.name, "cluster_id": known.cluster_id.hex(),
-            "shards": known.shard_count, "made_ms": time.time_ns() // 1_000_000, "groups": groups,
-        }  # fmt: skip
+            "cluster": cluster_map.name,
+            "cluster_id": cluster_map.cluster_id.hex(),
+            "shards": cluster_map.shard_count,
+            "made_ms": time.time_ns() // 1_000_000,
+            "groups": groups,
+        }
         data = json.dumps(manifest | {"check": _check_of(manifest)}, indent=1).encode()
         await self._threaded(self._place.put, f"manifests/{name}.json", data)
         return {
@@ -285,26 +301,26 @@ class Backup:
         }  # fmt: skip
 
     async def _begin(self, group: int) -> _Stream:
-        """Begin a stream at the group's leader."""
+        """Open an export stream at a Raft group's leader."""
         node, reply = await self._process.leader.begin(
             group, "meta.export", ExportState(group=group), timeout_s=BEGIN_S, attempt_s=ASK_S
         )
         return _Stream(self._process.pool, group, node, reply.token, reply.header)
 
     async def _keep_open(self, streams: dict[int, _Stream]) -> None:
-        """Keep streams open that wait for their turn, or for the pace; for ever."""
+        """Send keep-alives on queued or throttled export streams, until cancelled."""
         while True:
             await trio.sleep(KEEP_OPEN_S)
             await run_all(_Stream.keep_open, list(streams.values()))
 
     async def _group(self, number: int, streams: dict[int, _Stream]) -> dict[str, Any]:
-        """Read a group; from its start again when its node lost the stream."""
+        """Back up one Raft group, restarting from the beginning if its export stream is lost."""
         for _ in range(TRIES - 1):
             done = self._meter.done
             try:
                 return await self._read(number, streams[number])
-            except _Lost as error:
-                self._meter.advance(done - self._meter.done, f"group {number} again: {error}")
+            except _StreamLost as error:
+                self._meter.advance(done - self._meter.done, f"retrying group {number}: {error}")
                 streams[number] = await self._begin(number)
                 self._later.add(number)
         return await self._read(number, streams[number])
@@ -312,28 +328,28 @@ class Backup:
     async def _read(self, group: int, stream: _Stream) -> dict[str, Any]:
         head = read_header(stream.header)
         names: list[str] = []
-        waiting: Records = []
+        pending: Records = []
         size = total = count = 0
         async with open_tasks() as tasks:
             while piece := await stream.next():
                 await self._pace.spend(len(piece))
                 before = count
                 for key, value in records_of(piece):
-                    waiting.append((key, value))
+                    pending.append((key, value))
                     size += len(key) + len(value) + 8
                     total += record_hash(key, value)
                     count += 1
                     if ends_piece(key, size):
-                        names.append(await self._put(tasks, waiting))
-                        waiting, size = [], 0
+                        names.append(await self._put(tasks, pending))
+                        pending, size = [], 0
                 self._meter.advance(count - before, f"group {group}")
-            if waiting:
-                names.append(await self._put(tasks, waiting))
+            if pending:
+                names.append(await self._put(tasks, pending))
         digest = (total & _MASK).to_bytes(16, "little")
         if digest != head.digest:
             raise Corrupt(
-                f"group {group}: what arrived has another digest than the cluster keeps: "
-                "run cfs admin scrub --deep, then back up again"
+                f"group {group}: the exported records do not match the cluster's "
+                "digest: run cfs admin scrub --deep, then back up again"
             )
         self._records += count
         self._pieces += len(names)
@@ -344,7 +360,7 @@ class Backup:
         }  # fmt: skip
 
     async def _put(self, tasks: trio.Nursery, records: Records) -> str:
-        """Begin to write a piece once few others are being written; give its name."""
+        """Start writing a piece as soon as a write slot is free, and return the piece's name."""
         data = piece_of(records)
         name = blake2b(data, digest_size=32).hexdigest()
         slot = object()
@@ -362,7 +378,7 @@ class Backup:
         return name
 
     def _write(self, name: str, data: bytes) -> int:
-        """Write a piece unless it is there; give how many bytes that took."""
+        """Write a piece unless it already exists, and return the number of bytes written."""
         at = _piece(name)
         if self._place.has(at):
             return 0
@@ -374,12 +390,12 @@ class Backup:
         return await self._process.threads.run(function, name, data)
 
 
-class _Lost(Unavailable):
-    """A node does not know a stream any more: it was restarted, or silent for long."""
+class _StreamLost(Unavailable):
+    """An export stream was lost because its node restarted or did not respond."""
 
 
 class _Stream:
-    """A group's state as its leader streams it; the other side of `cfs.fs.meta.state.exporter`."""
+    """The client side of a Raft group's state export (`cfs.fs.meta.state.exporter`)."""
 
     def __init__(self, pool: Pool, group: int, node: int, token: int, header: bytes) -> None:
         self.header = header
@@ -390,28 +406,28 @@ class _Stream:
         self._sequence = 0
 
     async def next(self) -> bytes:
-        """Give the next piece; empty at the end. Raises _Lost."""
+        """Return the next batch of exported records, empty at the end. Raises `_StreamLost`."""
         error: CfsError | None = None
         for _ in range(ATTEMPTS):
             try:
-                _, piece = await self._ask(self._sequence)
+                _, piece = await self._call(self._sequence)
             except NotFound as gone:
                 error = gone
                 break
-            except (Retryable, DeadlineExceeded) as passing:
-                error = passing
+            except (Retryable, DeadlineExceeded) as transient:
+                error = transient
                 await trio.sleep(PAUSE_S)
                 continue
             self._sequence += 1
             return bytes(piece)
-        raise _Lost(str(error))
+        raise _StreamLost(str(error))
 
     async def keep_open(self) -> None:
-        """Say that it is still wanted. A node that does not answer, or know this, tells later."""
+        """Send a keep-alive for the export stream; failures surface at the next read."""
         with contextlib.suppress(CfsError):
-            await self._ask(KEEP_OPEN)
+            await self._call(KEEP_OPEN)
 
-    async def _ask(self, sequence: int) -> tuple[Any, Any]:
+    async def _call(self, sequence: int) -> tuple[Any, Any]:
         request = ExportState(group=self._group, token=self._token, sequence=sequence)
         return await self._pool.call(self._node, "meta.export", request, timeout_s=ASK_S)
 
@@ -421,33 +437,35 @@ def _piece(name: str) -> str:
 
 
 def ends_piece(key: bytes, size: int) -> bool:
-    """Tell whether a piece ends with this record: by its key, or because it is full."""
+    """Return whether a backup piece ends at this record, by key hash or by size."""
     chosen = blake2b(key, digest_size=2).digest()
     return size >= PIECE_BYTES_MAX or (
-        size >= PIECE_BYTES_MIN and int.from_bytes(chosen, "big") % CUT_OF == 0
+        size >= PIECE_BYTES_MIN and int.from_bytes(chosen, "big") % BOUNDARY_ONE_IN == 0
     )
 
 
-def read_manifest(place: Objects, name: str = "") -> dict[str, Any]:
-    """Read the newest manifest, or the one of that name. Raises Refused, Corrupt."""
-    found = [PurePosixPath(path).stem for path in place.names("manifests")]
-    chosen = [one for one in found if not name or one == name]
+def read_manifest(objects: Objects, name: str = "") -> dict[str, Any]:
+    """Read the named backup manifest, by default the newest. Raises Refused, Corrupt."""
+    names = [PurePosixPath(path).stem for path in objects.names("manifests")]
+    chosen = [candidate for candidate in names if not name or candidate == name]
     if not chosen:
-        cure = f"choose one of {', '.join(found)}" if found else "name what was backed up into"
-        raise Refused(f"{place.place} holds no backup{f' {name}' if name else ''}; {cure}")
+        advice = (
+            f"choose one of {', '.join(names)}" if names else "specify the backup's destination"
+        )
+        raise Refused(f"{objects.place} holds no backup{f' {name}' if name else ''}; {advice}")
     at = f"manifests/{chosen[-1]}.json"
     try:
-        manifest: dict[str, Any] = json.loads(place.get(at))
-        kept = manifest.pop("check", None)
-        is_whole = kept is None or kept == _check_of(manifest)
+        manifest: dict[str, Any] = json.loads(objects.get(at))
+        checksum = manifest.pop("check", None)
+        is_intact = checksum is None or checksum == _check_of(manifest)
         level = msgspec.convert(manifest["version"], int)
         if level <= levels.newest():
             msgspec.convert(manifest, _Manifest)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        is_whole = False
-    if not is_whole:
+        is_intact = False
+    if not is_intact:
         raise Corrupt(
-            f"{place.place}/{at} is damaged: restore from another copy, or choose another backup "
+            f"{objects.place}/{at} is damaged: restore from another copy, or choose another backup "
             "with --backup"
         )
     levels.follow(level, f"{_FORMAT.name}, {chosen[-1]},")
@@ -455,14 +473,14 @@ def read_manifest(place: Objects, name: str = "") -> dict[str, Any]:
 
 
 def _check_of(manifest: dict[str, Any]) -> str:
-    """Give the digest of a manifest, which it holds itself; those of older programs hold none."""
+    """Return the checksum of a manifest. Manifests of older releases do not store one."""
     return blake2b(json.dumps(manifest, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _GroupNumber = Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,5}\Z")]
 _PieceName = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
-"""It becomes a path."""
+"""A piece's name, validated strictly because it becomes part of a path."""
 
 
 class _Group(msgspec.Struct):
@@ -475,7 +493,7 @@ class _Group(msgspec.Struct):
 
 
 class _Manifest(msgspec.Struct):
-    """What has to be in a manifest."""
+    """The required fields of a backup manifest."""
 
     cluster: str
     cluster_id: str
@@ -485,15 +503,15 @@ class _Manifest(msgspec.Struct):
 
     def __post_init__(self) -> None:
         if "0" not in self.groups:
-            raise ValueError  # no root group: `read_manifest` says that it is damaged
+            raise ValueError  # no root group: `read_manifest` reports the manifest as damaged
 
 
-def read_records(place: Objects, names: list[str]) -> Iterator[Records]:
-    """Yield the records of pieces, checked. Raises Corrupt, Malformed, Unavailable."""
+def read_records(objects: Objects, names: list[str]) -> Iterator[Records]:
+    """Yield the verified records of each piece. Raises Corrupt, Malformed, Unavailable."""
     for name in names:
-        at = f"{place.place}/{_piece(name)}"
+        at = f"{objects.place}/{_piece(name)}"
         try:
-            data = _unpacked(place.get(_piece(name)))
+            data = _decompress(objects.get(_piece(name)))
         except (NotFound, zstandard.ZstdError) as error:
             raise Corrupt(f"{at} cannot be read ({error}): restore from another copy") from error
         if blake2b(data, digest_size=32).hexdigest() != name:
@@ -501,9 +519,9 @@ def read_records(place: Objects, names: list[str]) -> Iterator[Records]:
         yield list(records_of(data))
 
 
-def _unpacked(packed: bytes) -> bytes:
-    """Decompress a piece, if it says that it is as long as one may be. Raises ZstdError."""
+def _decompress(packed: bytes) -> bytes:
+    """Decompress a piece after checking its declared size. Raises ZstdError."""
     size = zstandard.frame_content_size(packed)
     if not 0 <= size <= UNPACKED_BYTES_MAX:
-        raise zstandard.ZstdError(f"it is damaged: it would be {size} bytes long")
+        raise zstandard.ZstdError(f"the piece is damaged: it declares a size of {size} bytes")
     return zstandard.ZstdDecompressor(max_window_size=UNPACKED_BYTES_MAX).decompress(packed)

@@ -17,33 +17,34 @@ from cfs.core.errors import Refused
 
 
 def clone(
-    source: Annotated[Path, typer.Argument(help="On a mount; in .snapshots too.", parser=Path)],
-    target: Annotated[Path, typer.Argument(help="On the same mount; must not exist.", parser=Path)],
+    source: Annotated[
+        Path, typer.Argument(help="A path on a mount or in .snapshots.", parser=Path)
+    ],
+    target: Annotated[Path, typer.Argument(help="A new path on the same mount.", parser=Path)],
     resume: Annotated[  # noqa: FBT002
         bool,
-        typer.Option(
-            "--resume", help="Look at one that runs, or go on with one that was given up."
-        ),
+        typer.Option("--resume", help="Attach to a running clone, or resume an abandoned one."),
     ] = False,
     rate: Rate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Clone a file or directory: contents by reference, so no data is copied or takes room.
+    """Clone a file or directory without copying its data.
 
-    The cluster does it, whatever becomes of this command. A tree that others change meanwhile is
-    cloned as it is met; clone it from a snapshot instead.
+    The clone is writable and shares its data with the source. It runs as a cluster job, which
+    continues if this command is interrupted. For a consistent copy of a tree that is being
+    modified, clone it from a snapshot.
     """
     from_, to = place_of(source), place_of(target)
     if from_.root != to.root:
         raise Refused(f"{source} and {target} are on different mounts; copy with cp")
     if not os.path.lexists(from_.path):
-        raise Refused(f"{source} does not exist; name a file or directory that does")
+        raise Refused(f"{source} does not exist; specify an existing file or directory")
     if os.path.lexists(to.path) and not resume:
-        raise Refused(f"{target} exists; choose another name, or --resume to go on with it")
+        raise Refused(f"{target} exists; choose another name, or continue a clone with --resume")
     if from_.path == to.path or from_.path in to.path.parents:
-        raise Refused(f"{target} lies inside {source}; choose a place outside it")
+        raise Refused(f"{target} is inside {source}; choose a target outside it")
     take_over(
         from_.seen, to, restore=False, remove=False, rate=rate, as_json=as_json, detach=detach
     )

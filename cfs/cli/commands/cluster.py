@@ -1,4 +1,4 @@
-"""`cfs cluster`: make a cluster and its first metadata node; replace its certificate authority."""
+"""`cfs cluster`: create a cluster, and rotate its certificate authority (CA)."""
 
 from __future__ import annotations
 
@@ -32,63 +32,71 @@ from cfs.fs.root.bootstrap import (
 )
 from cfs.net.system import SystemClock, SystemEntropy
 
-app = typer.Typer(help="Make a cluster; replace its certificate authority.", no_args_is_help=True)
+app = typer.Typer(help="Create a cluster, or rotate its CA.", no_args_is_help=True)
 
 
 @app.callback()
 def cluster() -> None:
-    """Make a cluster; replace its certificate authority."""
+    """Create a cluster, or rotate its CA."""
 
 
 @app.command()
 def init(
-    directory: Annotated[Path, typer.Option("--dir", help="Directory of the first meta node.")],
-    host: Annotated[str, typer.Option(help="Address this node serves at.")],
-    port: Annotated[int, typer.Option(help="Port this node serves at.")],
+    directory: Annotated[Path, typer.Option("--dir", help="Directory of the first metadata node.")],
+    host: Annotated[str, typer.Option(help="Address at which other machines reach this node.")],
+    port: Annotated[int, typer.Option(help="Port to listen on.")],
     admin: Annotated[
-        Path | None, typer.Option(help="Where the administrator's identity goes.")
+        Path | None, typer.Option(help="Administrator's directory to create. Default: DIR/admin.")
     ] = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "cfs",
     node: Annotated[str, typer.Option(help="Name of this node.")] = "meta1",
     domain: Domain = "",
-    profile: Annotated[str, typer.Option(help="Erasure profile: DATA+PARITY.")] = "2+1",
+    profile: Annotated[str, typer.Option(help="Erasure coding profile: DATA+PARITY.")] = "2+1",
     shards: Annotated[
         int,
-        typer.Option(help="Shards of the namespace, fixed; 1 keeps inode numbers below 2^32."),
+        typer.Option(
+            help="Number of metadata shards (permanent). 1 keeps inode numbers below 2^32."
+        ),
     ] = SHARD_COUNT,
-    groups: Annotated[int, typer.Option(help="Placement groups, fixed.")] = PLACEMENT_COUNT,
-    log_file: Annotated[str, typer.Option(help="Log file; empty: standard error.")] = "",
+    groups: Annotated[
+        int, typer.Option(help="Number of placement groups (permanent).")
+    ] = PLACEMENT_COUNT,
+    log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     follow: Annotated[
         Path | None,
-        typer.Option(help="File with an invitation (cfs site invite): follow that site; -: stdin."),
+        typer.Option(
+            help="Create a secondary site from this `cfs site invite` file (- for stdin)."
+        ),
     ] = None,
     start: units.Start = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Make a cluster: authority, keys, first metadata node, administrator.
+    """Create a cluster and its first metadata node.
 
-    Start it with `cfs serve meta`; let others join with `cfs node token` and `cfs node join`.
+    Run this once, on the first machine. It also creates the CA, the encryption keys and an
+    administrator's directory. Start the node with --start or `cfs serve meta`, then add machines
+    with `cfs node token` and `cfs node join`.
     """
     started = units.units_of({"meta": directory}) if start else []
-    made = make(
+    admin_dir = make(
         directory=directory, host=host, port=port, admin=admin, name=name, node=node,
         domain=domain, profile=profile, shards=shards, groups=groups, log_file=log_file,
         followed=None if follow is None else followed(directory, name, follow),
     )  # fmt: skip
     report(
         "created",
-        f"made cluster {one_line(name)}, profile {profile}, {shards} shards\n"
+        f"created cluster {one_line(name)}, profile {profile}, {shards} shards\n"
         f"  first metadata node  {typed(directory)}   "
         f"start it: cfs serve meta --dir {typed(directory)}\n"
-        f"  administrator        {typed(made)}\n"
-        f"  save {typed(directory / 'master.key')} and {typed(made)} now, away from this machine: "
-        "the key opens all data, the other lets machines in",
+        f"  administrator        {typed(admin_dir)}\n"
+        f"  save {typed(directory / 'master.key')} and {typed(admin_dir)} off this machine now: "
+        "the key decrypts all data, and the directory is needed to add machines",
         as_json=as_json, name=name, profile=profile, shards=shards, directory=directory,
-        admin=made, master_key=directory / "master.key",
+        admin=admin_dir, master_key=directory / "master.key",
     )  # fmt: skip
-    doubt = address.warning(host_of(host))
-    if doubt:
-        typer.echo(f"! {doubt}", err=True)
+    warning = address.warning(host_of(host))
+    if warning:
+        typer.echo(f"! {warning}", err=True)
     if started:
         units.start(started, as_json=as_json)
 
@@ -96,25 +104,28 @@ def init(
 @app.command("rotate-ca")
 def rotate_ca(
     directory: OneAdministrator,
-    wait_s: Annotated[float, typer.Option(help="How long nodes may take for a step.")] = 60.0,
+    wait_s: Annotated[
+        float, typer.Option(help="Seconds to wait for the nodes at each step.")
+    ] = 60.0,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Replace the certificate authority while the cluster runs.
+    """Rotate the certificate authority (CA) without downtime.
 
-    Three steps: a second authority is trusted, it issues, the first is forgotten. Every node renews
-    its certificate in between, by itself; the command waits for all of them. Clients and
-    administrators that do not run meanwhile must join again. When it was interrupted, run it again.
+    Use this if a metadata node may have been compromised. The cluster first trusts a new CA, then
+    issues certificates from it, and finally retires the old CA. Nodes renew their certificates
+    automatically, and the command waits for all of them. Clients and administrators that are
+    offline during the rotation must join again. If it is interrupted, run it again.
     """
     for event, version, meaning in authority.rotate(directory, wait_s=wait_s):
-        said = f"authority {version}: {meaning}"
-        report(event, said, as_json=as_json, authority=version)
+        message = f"CA {version}: {meaning}"
+        report(event, message, as_json=as_json, authority=version)
     if not as_json:
-        typer.echo("back the metadata up now: nodes do not trust what older backups restore")
+        typer.echo("back up the metadata now: nodes no longer trust the CA in earlier backups")
 
 
 def followed(directory: Path, name: str, invitation: Path) -> Followed:
-    """Become a member of the site that invites; give what the new cluster has from there."""
-    # half a second of reading modules, for this alone
+    """Enrol with the primary site, and return the parameters that the secondary inherits."""
+    # These imports take half a second, and only --follow needs them.
     from cfs.cli.joining import read_token  # noqa: PLC0415
     from cfs.fs.node import site_link  # noqa: PLC0415
 
@@ -137,11 +148,11 @@ def make(
     log_file: str,
     followed: Followed | None = None,
 ) -> Path:
-    """Make the cluster and its configuration; give the administrator's directory."""
+    """Create a cluster and its configuration, and return the administrator's directory."""
     host = host_of(host)
     plan = Plan(
-        cluster=name_of(name, "name of a cluster"),
-        node=name_of(node, "name of a node"),
+        cluster=name_of(name, "cluster name"),
+        node=name_of(node, "node name"),
         host=host,
         port=port_of(port),
         domain=domain,
@@ -151,7 +162,7 @@ def make(
         followed=followed,
     )
     if admin is not None and admin.exists() and (not admin.is_dir() or any(admin.iterdir())):
-        raise Refused(f"{admin} is there already; name a new directory with --admin")
+        raise Refused(f"{admin} already exists; specify a new directory with --admin")
     create_cluster(directory, plan, clock=SystemClock(), entropy=SystemEntropy())
     write_configuration(
         directory,
@@ -160,12 +171,12 @@ def make(
             log=LogSection(file=log_file),
         ),
     )
-    made = directory / "admin"
-    write_configuration(made, Configuration(node=NodeSection(name="admin", role="admin")))
+    admin_dir = directory / "admin"
+    write_configuration(admin_dir, Configuration(node=NodeSection(name="admin", role="admin")))
     if admin is not None:
         admin.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
         if admin.exists():
-            admin.rmdir()  # else it would go below
-        shutil.move(made, admin)
-        made = admin
-    return made
+            admin.rmdir()  # otherwise the move would create a subdirectory
+        shutil.move(admin_dir, admin)
+        admin_dir = admin
+    return admin_dir

@@ -1,8 +1,7 @@
-"""`cfs debug bundle`: what somebody needs who is to find out what is wrong, and no secret.
+"""`cfs debug bundle`: collects diagnostics for a bug report, without secrets.
 
-Decides by name what may be in it: only what is listed here is ever opened. Keys, certificates'
-private halves, tokens and the master key are in files that are not; logs and settings go through
-`censored` all the same.
+Only the files listed here are ever opened. Private keys, tokens and the master key are in other
+files. Logs and settings still pass through `censored` as a precaution.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.version import VERSION
 
 LOG_BYTES_MAX = 4 << 20
-"""The newest of each log file."""
+"""How many bytes from the end of each log file go into the bundle."""
 
 _SECRET = re.compile(
     rb"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"
@@ -43,7 +42,7 @@ _SECRET = re.compile(
     re.DOTALL | re.IGNORECASE,
 )
 
-app = typer.Typer(help="For finding out what is wrong.", no_args_is_help=True)
+app = typer.Typer(help="Collect diagnostics for a bug report.", no_args_is_help=True)
 
 
 @app.command()
@@ -52,27 +51,35 @@ def bundle(
     out: Annotated[Path, typer.Option(help="The file to write.")] = Path("cfs-debug.tar.gz"),
     nodes: Annotated[
         list[Path] | None,
-        typer.Option("--node-dir", help="Node directories here; else those beside the admin's."),
+        typer.Option(
+            "--node-dir", help="Node directory to include. Repeatable. Default: siblings of --dir."
+        ),
     ] = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Gather status, map, jobs, events, findings, counters, settings and logs into one file."""
-    places = nodes or sorted(p.parent for p in directory.absolute().parent.glob(f"*/{FILE_NAME}"))
+    """Collect status, events, settings and logs into one archive.
+
+    Attach the archive to a bug report. It contains no keys or tokens, but logs may contain file
+    names. If the cluster is down, only local files are collected.
+    """
+    node_dirs = nodes or sorted(
+        p.parent for p in directory.absolute().parent.glob(f"*/{FILE_NAME}")
+    )
     with tarfile.open(out, "w:gz") as tar:
-        for name, data in _members(directory, places):
+        for name, data in _members(directory, node_dirs):
             info = tarfile.TarInfo(f"cfs-debug/{name}")
             info.size, info.mtime, info.mode = len(data), int(time.time()), 0o644
             tar.addfile(info, io.BytesIO(data))
-    said = f"wrote {out}: no keys and no tokens are in it; names of files may be, in the logs"
-    report("written", said, as_json=as_json, file=out)
+    message = f"wrote {out}: it contains no keys and no tokens, but the logs may contain file names"
+    report("written", message, as_json=as_json, file=out)
 
 
 def censored(data: bytes) -> bytes:
-    """Take out what looks like a key or a token, and long runs that could hide one."""
+    """Redact private keys, tokens, and long encoded strings that could contain one."""
     return _SECRET.sub(b"[taken out]", data)
 
 
-def _members(directory: Path, places: list[Path]) -> Iterator[tuple[str, bytes]]:
+def _members(directory: Path, node_dirs: list[Path]) -> Iterator[tuple[str, bytes]]:
     machine = {
         "cfs": VERSION, "python": platform.python_version(), "kernel": platform.release(),
         "machine": platform.machine(), "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -81,58 +88,58 @@ def _members(directory: Path, places: list[Path]) -> Iterator[tuple[str, bytes]]
     }  # fmt: skip
     yield "machine.json", _json(machine)
 
-    def answer(request: admin.Request[Any]) -> dict[str, Any]:
+    def call(request: admin.Request[Any]) -> dict[str, Any]:
         return admin.plain(ask_admin(directory, request))
 
-    questions: dict[str, Callable[[], Any]] = {
+    queries: dict[str, Callable[[], Any]] = {
         "status.json": lambda: as_plain(fetch(directory)),
         "map.json": lambda: _map(directory),
-        "jobs.json": lambda: answer(admin.JobList()),
-        "events.json": lambda: answer(admin.EventList(limit=1000)),
-        "findings.json": lambda: answer(admin.FindingList(all=True)),
-        "rounds.json": lambda: answer(admin.RoundList()),
-        "settings.json": lambda: answer(admin.SettingsGet()),
-        "top.json": lambda: answer(admin.Top()),
-        "quotas.json": lambda: answer(admin.QuotaList()),
-        "schedules.json": lambda: answer(admin.ScheduleList()),
+        "jobs.json": lambda: call(admin.JobList()),
+        "events.json": lambda: call(admin.EventList(limit=1000)),
+        "findings.json": lambda: call(admin.FindingList(all=True)),
+        "rounds.json": lambda: call(admin.RoundList()),
+        "settings.json": lambda: call(admin.SettingsGet()),
+        "top.json": lambda: call(admin.Top()),
+        "quotas.json": lambda: call(admin.QuotaList()),
+        "schedules.json": lambda: call(admin.ScheduleList()),
     }
-    silent = ""
-    for name, ask in questions.items():
+    outage = ""
+    for name, query in queries.items():
         try:
-            yield name, censored(_json(ask() if not silent else {"not asked": silent}))
+            yield name, censored(_json(query() if not outage else {"not asked": outage}))
         except CfsError as error:
             if isinstance(error, Retryable | DeadlineExceeded):
-                silent = str(error)  # waiting for each would take minutes
-                said = f"the cluster does not answer ({error}): only files are gathered"
-                typer.echo(said, err=True)
+                outage = str(error)  # a timeout for each query would take minutes
+                message = f"the cluster does not respond ({error}): collecting local files only"
+                typer.echo(message, err=True)
             yield name, _json({"no answer": str(error)})
-    for place in places:
-        yield from _of_node(place)
+    for node_dir in node_dirs:
+        yield from _node_files(node_dir)
 
 
-def _of_node(place: Path) -> Iterator[tuple[str, bytes]]:
-    settings = place / FILE_NAME
-    if settings.exists() and (data := _tail(place, settings)) is not None:
-        yield f"{place.name}/{FILE_NAME}", censored(data)
+def _node_files(node_dir: Path) -> Iterator[tuple[str, bytes]]:
+    settings = node_dir / FILE_NAME
+    if settings.exists() and (data := _tail(node_dir, settings)) is not None:
+        yield f"{node_dir.name}/{FILE_NAME}", censored(data)
     files = {}
-    for path in sorted(place.rglob("*")):
-        with contextlib.suppress(FileNotFoundError):  # it may go while the node runs
-            found = path.stat()
-            if stat.S_ISREG(found.st_mode):
-                files[str(path.relative_to(place))] = [found.st_size, 512 * found.st_blocks]
-    yield f"{place.name}/files.json", _json({"size and space taken": files})
-    yield f"{place.name}/process.json", _json(_process(place))
-    for log in sorted((place / "log").glob("*.log*")):
-        if (data := _tail(place, log)) is not None:
-            yield f"{place.name}/log/{log.name}", censored(data)
+    for path in sorted(node_dir.rglob("*")):
+        with contextlib.suppress(FileNotFoundError):  # a running node may delete it
+            status = path.stat()
+            if stat.S_ISREG(status.st_mode):
+                files[str(path.relative_to(node_dir))] = [status.st_size, 512 * status.st_blocks]
+    yield f"{node_dir.name}/files.json", _json({"size and space taken": files})
+    yield f"{node_dir.name}/process.json", _json(_process(node_dir))
+    for log in sorted((node_dir / "log").glob("*.log*")):
+        if (data := _tail(node_dir, log)) is not None:
+            yield f"{node_dir.name}/log/{log.name}", censored(data)
 
 
-def _tail(place: Path, path: Path) -> bytes | None:
-    """Read the end of a node's file; None if root would have to follow the node's link to it."""
+def _tail(node_dir: Path, path: Path) -> bytes | None:
+    """Read the end of a node's file; return None if root would follow an untrusted symlink."""
     with contextlib.ExitStack() as descriptors:
         if os.geteuid() == 0:
             try:
-                path = pin(place.resolve() / path.relative_to(place), descriptors).handle
+                path = pin(node_dir.resolve() / path.relative_to(node_dir), descriptors).handle
             except Refused:
                 return None
         with path.open("rb") as file:
@@ -140,41 +147,41 @@ def _tail(place: Path, path: Path) -> bytes | None:
             return file.read()
 
 
-def _process(place: Path) -> dict[str, Any]:
-    room = os.statvfs(place)
-    told: dict[str, Any] = {
-        "free bytes": room.f_bavail * room.f_frsize,
-        "free inodes": room.f_favail,
+def _process(node_dir: Path) -> dict[str, Any]:
+    space = os.statvfs(node_dir)
+    details: dict[str, Any] = {
+        "free bytes": space.f_bavail * space.f_frsize,
+        "free inodes": space.f_favail,
     }
-    pid = processes.running(place)
+    pid = processes.running(node_dir)
     if pid is None:
-        return {"runs": False, **told}
+        return {"runs": False, **details}
     proc = Path("/proc", str(pid))
     with contextlib.suppress(OSError):
-        told |= _fields(proc / "status", "VmRSS", "RssAnon", "VmHWM", "Threads", "State")
-        told["descriptors"] = len(list((proc / "fd").iterdir()))
-    return {"runs": True, "pid": pid, **told}
+        details |= _fields(proc / "status", "VmRSS", "RssAnon", "VmHWM", "Threads", "State")
+        details["descriptors"] = len(list((proc / "fd").iterdir()))
+    return {"runs": True, "pid": pid, **details}
 
 
 def _fields(path: Path, *names: str) -> dict[str, str]:
-    """Read some lines `NAME: VALUE` of a file of /proc."""
+    """Read the selected `NAME: VALUE` lines from a file in /proc."""
     lines = (line.partition(":") for line in path.read_text().splitlines())
     return {name: value.strip() for name, _, value in lines if name in names}
 
 
 def _map(directory: Path) -> dict[str, Any]:
-    known = fetch(directory).map
+    cluster_map = fetch(directory).map
     return {
-        "epoch": known.epoch,
-        "shards": known.shard_count,
-        "profile": [known.profile.data, known.profile.parity],
-        "key_version": known.key_version,
+        "epoch": cluster_map.epoch,
+        "shards": cluster_map.shard_count,
+        "profile": [cluster_map.profile.data, cluster_map.profile.parity],
+        "key_version": cluster_map.key_version,
         "nodes": [
             {f: str(getattr(n, f)) for f in n.__struct_fields__ if f != "serial"}
-            for n in known.nodes
+            for n in cluster_map.nodes
         ],
-        "groups": [[g.group, list(g.voters), list(g.learners)] for g in known.groups],
-        "placement": [list(p) for p in known.placement],
+        "groups": [[g.group, list(g.voters), list(g.learners)] for g in cluster_map.groups],
+        "placement": [list(p) for p in cluster_map.placement],
     }
 
 

@@ -1,4 +1,4 @@
-"""`cfs down`: unmount and stop what `cfs up` started."""
+"""`cfs down`: unmount and stop the cluster that `cfs up` started."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ def down(
     state: MadeHere = STATE,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Unmount, then stop every process of this cluster on this machine.
+    """Unmount and stop the cluster that `cfs up` started.
 
-    Fails when a mount could not store everything written to it.
+    The data is kept, and `cfs up` starts the cluster again. The command fails if a mount could not
+    store all its dirty data.
     """
     names = sorted(p.parent.name for p in state.glob(f"*/{FILE_NAME}"))
     closed = [p for p in state.glob("*") if p.is_dir() and not os.access(p, os.R_OK | os.X_OK)]
@@ -36,7 +37,7 @@ def down(
         raise Refused(f"{state} holds a cluster of another user: use sudo")
     clients = [n for n in names if n.startswith("client")]
     nodes = [n for n in names if n not in clients]
-    # asked before: a mount that nobody uses ends when it is detached, and is to be told of as well
+    # List them first: an idle mount daemon exits when it is detached, and must be reported too.
     stopped = [name for name in clients if processes.running(state / name) is not None]
     for name in stopped:
         _detach(state / name)
@@ -46,21 +47,21 @@ def down(
     failures = [f"{name}: {why}" for name in stopped if (why := processes.failure(state / name))]
     for prefix in ("storage", "meta"):
         stopped += _stop_all(state, [n for n in nodes if n.startswith(prefix)], NODE_S)
-    said = f"stopped {', '.join(stopped)}" if stopped else "nothing was running"
-    report("stopped", said, as_json=as_json, names=stopped)
+    message = f"stopped {', '.join(stopped)}" if stopped else "nothing was running"
+    report("stopped", message, as_json=as_json, names=stopped)
     if failures:
-        raise CfsError(f"not everything written to the mount may be stored: {'; '.join(failures)}")
+        raise CfsError(f"some data written to the mount may not be stored: {'; '.join(failures)}")
 
 
 def _stop_all(state: Path, names: list[str], patience_s: float) -> list[str]:
-    """End processes, all at once; give the names of those that ran."""
+    """Stop the named processes in parallel, and return the names of those that were running."""
     with ThreadPoolExecutor(max(1, len(names))) as pool:
         ran = pool.map(lambda name: processes.stop(state / name, patience_s=patience_s), names)
-        return [name for name, did in zip(names, ran, strict=True) if did]
+        return [name for name, was_running in zip(names, ran, strict=True) if was_running]
 
 
 def _detach(client: Path) -> None:
-    """Unmount a client that nobody uses; under others' programs it ends with its process."""
+    """Unmount a client's mount if it is idle; a busy mount ends with its daemon."""
     point = _mountpoint(client)
     if point is not None:
         with contextlib.suppress(OSError, Refused):
@@ -68,16 +69,16 @@ def _detach(client: Path) -> None:
 
 
 def _clear(client: Path) -> None:
-    """Take away what a client's process has left of its mount."""
+    """Remove the dead mount that a client's daemon left behind."""
     point = _mountpoint(client)
     if point is not None:
         clear_dead(point)
 
 
 def _mountpoint(client: Path) -> Path | None:
-    """Give where a client is mounted, unless another mount has taken the place."""
+    """Return a client's mount point, or None if it is unmounted or covered by another mount."""
     point = noted(client)
-    there = None if point is None else mount_at(point)
-    if there is None or there.kind != KIND:
+    mount = None if point is None else mount_at(point)
+    if mount is None or mount.kind != KIND:
         return None
-    return point if user_table.client_of(there.point) in (None, client.absolute()) else None
+    return point if user_table.client_of(mount.point) in (None, client.absolute()) else None

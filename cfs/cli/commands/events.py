@@ -1,4 +1,4 @@
-"""`cfs admin events`: what happened to the cluster."""
+"""`cfs admin events`: the cluster's event log."""
 
 from __future__ import annotations
 
@@ -22,28 +22,34 @@ WATCH_S = 1.0
 
 def events(
     directory: Directory = ADMIN,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="How many at most.")] = 50,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on until ^C.")] = False,  # noqa: FBT002
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number of events.")
+    ] = 50,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new events.")] = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Show what happened: nodes that came and went, leaders, joins, jobs, findings, settings."""
-    answer = ask_admin(directory, admin.EventList(limit=limit))
+    """Show the cluster's event log.
+
+    Use this to reconstruct an incident. The log records node state changes, leader elections,
+    joins, jobs, scrub findings and changed settings.
+    """
+    reply = ask_admin(directory, admin.EventList(limit=limit))
     with until_interrupted():
-        _show(directory, answer, follow=follow, as_json=as_json)
+        _show(directory, reply, follow=follow, as_json=as_json)
 
 
-def _show(directory: Path, answer: admin.Events, *, follow: bool, as_json: bool) -> None:
+def _show(directory: Path, reply: admin.Events, *, follow: bool, as_json: bool) -> None:
     while True:
-        for event in answer.events:
+        for event in reply.events:
             typer.echo(json.dumps(admin.plain(event)) if as_json else _line(event))
         if not follow:
             return
-        last = answer.events[-1].number if answer.events else answer.last
+        last = reply.events[-1].number if reply.events else reply.last
         time.sleep(WATCH_S)
         try:
-            answer = ask_admin(directory, admin.EventList(after=last, limit=1000))
+            reply = ask_admin(directory, admin.EventList(after=last, limit=1000))
         except (Retryable, DeadlineExceeded):
-            answer = admin.Events(events=(), last=last)
+            reply = admin.Events(events=(), last=last)
 
 
 def _line(event: admin.EventRow) -> str:

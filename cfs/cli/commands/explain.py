@@ -1,4 +1,4 @@
-"""`cfs explain PATH`: where a file's bytes are, how safe they are, why reading it might wait."""
+"""`cfs explain PATH`: a file's data placement, redundancy and lease holders."""
 
 from __future__ import annotations
 
@@ -22,40 +22,44 @@ WIDTH = 150
 
 
 def explain(
-    path: Annotated[str, typer.Argument(help="A path on a mount, or in CFS.")],
+    path: Annotated[str, typer.Argument(help="A path on a mount, or from the CFS root.")],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Show where every byte of a file is, its redundancy now, who is slow, and who holds it."""
-    told = ask_admin(directory, admin.Explain(path=path_inside(path)))
+    """Show where a file's data is stored.
+
+    Use this when a file is slow or unreadable. It shows the nodes that hold each fragment, the
+    current redundancy, slow or offline nodes, and the clients that hold leases.
+    """
+    details = ask_admin(directory, admin.Explain(path=path_inside(path)))
     if as_json:
-        typer.echo(json.dumps(admin.plain(told), indent=2))
+        typer.echo(json.dumps(admin.plain(details), indent=2))
         return
-    _show(Console(wide=WIDTH), path, told)
+    _show(Console(wide=WIDTH), path, details)
 
 
-def _show(console: Console, path: str, told: admin.Explained) -> None:
+def _show(console: Console, path: str, details: admin.Explained) -> None:
     console.print(
-        f"{one_line(path)}: {_described(told)}, inode {told.ino}, "
-        f"{_count(told.links, 'name')}; "
-        f"shard {told.shard} on {', '.join(told.replicas)}",
+        f"{one_line(path)}: {_describe(details)}, inode {details.ino}, "
+        f"{_count(details.links, 'link')}; "
+        f"shard {details.shard} on {', '.join(details.replicas)}",
         soft_wrap=True,
     )
-    for kind, count in (told.bytes or {}).items():
-        where = {"hole": "nowhere (holes)", "inline": "in the metadata store until packed"}
+    for kind, count in (details.bytes or {}).items():
+        where = {"hole": "in holes", "inline": "in the metadata store until packed"}
         console.print(f"  {size(count)} {where.get(kind, 'in segments on storage nodes')}")
-    if told.segments:
-        _segments(console, told.segments)
-    if told.segments and told.segments_not_shown:
-        console.print(f"and {told.segments_not_shown} more segments")
-    for name, took in (told.slow or {}).items():
-        said = "does not answer" if took is None else f"took {took} ms to answer"
-        console.print(styled(f"! storage node {name} {said}", "yellow"))
-    for holder in told.holders:
+    if details.segments:
+        _segments(console, details.segments)
+    if details.segments and details.segments_not_shown:
+        console.print(f"and {details.segments_not_shown} more segments")
+    for name, took in (details.slow or {}).items():
+        message = "does not respond" if took is None else f"took {took} ms to respond"
+        console.print(styled(f"! storage node {name} {message}", "yellow"))
+    for holder in details.holders:
         silent = f", silent for {holder.silent_s:.1f} s" if holder.silent_s > 2 else ""
         name = holder.name or f"session {holder.session}"
         console.print(f"held by {one_line(name)}: {holder.holds}{silent}")
-    for wait in told.waits:
+    for wait in details.waits:
         console.print(styled(f"! a read may wait: {wait}", "yellow"))
 
 
@@ -84,13 +88,13 @@ def _missing(belongs: Sequence[str], index: int) -> Text:
     return styled(f"missing{where}", "red")
 
 
-def _count(count: int, what: str) -> str:
-    return f"{count} {what}" + "s" * (count != 1)
+def _count(count: int, noun: str) -> str:
+    return f"{count} {noun}" + "s" * (count != 1)
 
 
-def _described(told: admin.Explained) -> str:
-    if told.kind == "directory":
-        return f"directory of {told.size} entries"
-    if told.kind == "link":
-        return f"link to {one_line(told.target)}"
-    return f"{told.kind} of {size(told.size)}" if told.bytes is not None else told.kind
+def _describe(details: admin.Explained) -> str:
+    if details.kind == "directory":
+        return f"directory of {details.size} entries"
+    if details.kind == "link":
+        return f"link to {one_line(details.target)}"
+    return f"{details.kind} of {size(details.size)}" if details.bytes is not None else details.kind

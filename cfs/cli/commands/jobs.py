@@ -1,7 +1,7 @@
-"""`cfs admin jobs` and `cfs admin job`: long operations, looked at, followed, controlled.
+"""`cfs admin jobs` and `cfs admin job`: list, follow and control background jobs.
 
-For other commands: `start_and_follow` starts a job and shows its progress. A job runs in the
-cluster; what happens here is only watching, so ^C and a lost connection do it no harm.
+Other commands use `start_and_follow` to start a job and show its progress. A job runs in the
+cluster and the command only watches it, so Ctrl-C or a lost connection does not affect it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn
 from rich.table import Table
 
 from cfs.cli import location
-from cfs.cli.ask import ask_admin as ask_admin  # noqa: PLC0414 - commands take it from here
+from cfs.cli.ask import ask_admin as ask_admin  # noqa: PLC0414 - re-exported for commands
 from cfs.cli.ask import run_once
 from cfs.cli.asked_mount import AskedMount, asked_mount
 from cfs.cli.output import watching
@@ -36,44 +36,46 @@ from cfs.fs.root.jobs.progress import progress_text
 POLL_S = 0.5
 WATCH_S = 1.0
 WIDTH = 140
-OVER = ("done", "failed", "cancelled")
+FINISHED = ("done", "failed", "cancelled")
 
 Show = Callable[[Job], None]
 Summary = Callable[[Job], str]
 
 Directory = location.Administrator
 ADMIN = location.ADMIN
-Detach = Annotated[bool, typer.Option("--detach", help="Start it and return at once.")]
-MaxRate = Annotated[str, typer.Option("--max-rate", help="Bytes a second: 50M, 1G, none.")]
+Detach = Annotated[bool, typer.Option("--detach", help="Start the job and return immediately.")]
+MaxRate = Annotated[
+    str, typer.Option("--max-rate", help="Rate limit in bytes per second: 50M, 1G or none.")
+]
 On = Annotated[
     Path | None,
     typer.Option(
-        "--on", help="A directory on a mount: no administrator, but whoever began the job there.",
+        "--on", help="A directory on a mount. Lets you control your own job without admin rights.",
         parser=Path,
     ),
 ]  # fmt: skip
 
-app = typer.Typer(help="Follow, pause, resume, cancel or slow down a job.", no_args_is_help=True)
-Number = Annotated[int, typer.Argument(help="From `cfs admin jobs`.")]
+app = typer.Typer(help="Follow, pause, resume, cancel or throttle a job.", no_args_is_help=True)
+Number = Annotated[int, typer.Argument(help="Job id, as shown by `cfs admin jobs`.")]
 
 
 def list_jobs(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh until ^C.")] = False,  # noqa: FBT002
-    every: Annotated[bool, typer.Option("--all", help="Also those that are over.")] = False,  # noqa: FBT002
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
+    every: Annotated[bool, typer.Option("--all", help="Include finished jobs.")] = False,  # noqa: FBT002
 ) -> None:
-    """List long operations: what runs, how far it is, what it waits for, how it ended."""
+    """List background jobs with their progress and last error."""
     if watch:
         watching.watch(
             lambda: known_jobs(directory), lambda jobs: _table(jobs, every=every), _plain_jobs,
             every_s=WATCH_S, as_json=as_json,
         )  # fmt: skip
-    found = known_jobs(directory)
+    all_jobs = known_jobs(directory)
     if as_json:
-        typer.echo(json.dumps(_plain_jobs(found), indent=2))
+        typer.echo(json.dumps(_plain_jobs(all_jobs), indent=2))
         return
-    Console(wide=WIDTH).print(_table(found, every=every))
+    Console(wide=WIDTH).print(_table(all_jobs, every=every))
 
 
 @app.command()
@@ -83,7 +85,7 @@ def attach(
     on: On = None,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Show a job's progress until it ends; ^C leaves it running."""
+    """Show a job's progress until it ends; Ctrl-C leaves it running."""
     if on is None:
         follow(directory, number, as_json=as_json)
         return
@@ -98,7 +100,7 @@ def pause(
     on: On = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Stop a job; it goes on from there with resume."""
+    """Pause a job, keeping its progress."""
     _control(directory, on, number, "pause", as_json=as_json)
 
 
@@ -109,7 +111,7 @@ def resume(
     on: On = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Let a paused or failed job go on from where it was."""
+    """Resume a paused or failed job."""
     _control(directory, on, number, "resume", as_json=as_json)
 
 
@@ -120,19 +122,19 @@ def cancel(
     on: On = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """End a job for ever; what it did stays done."""
+    """Cancel a job permanently; completed work is not undone."""
     _control(directory, on, number, "cancel", as_json=as_json)
 
 
 @app.command()
 def rate(
     number: Number,
-    bound: Annotated[str, typer.Argument(help="Bytes a second: 50M, 1G, none.")],
+    bound: Annotated[str, typer.Argument(help="Bytes per second: 50M, 1G or none.")],
     directory: Directory = ADMIN,
     on: On = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Change how fast a job may go; counts at once."""
+    """Change a job's rate limit, with immediate effect."""
     _control(directory, on, number, "rate", as_json=as_json, rate=parse_rate(bound))
 
 
@@ -145,19 +147,20 @@ def start_and_follow(
     as_json: bool = False,
     detach: bool = False,
 ) -> None:
-    """Start a job and show its progress until it ends. `rate` empty: the kind's own.
+    """Start a job and show its progress until it ends.
 
-    Raises Refused when the job fails or is cancelled, and what starting it raises.
+    An empty `rate` selects the default of the job kind. Raises Refused if the job fails or is
+    cancelled, and any error from starting it.
     """
-    bound = parse_rate(rate) if rate else None
-    number = ask_admin(directory, admin.JobStart(kind=kind, spec=spec, rate=bound)).id
+    limit = parse_rate(rate) if rate else None
+    number = ask_admin(directory, admin.JobStart(kind=kind, spec=spec, rate=limit)).id
     show_started(directory, number, as_json=as_json, detach=detach)
 
 
 def show_started(directory: Path, number: int, *, as_json: bool, detach: bool) -> None:
-    """Show the progress of a job that was started, or only say so. Raises as `follow`."""
+    """Follow a newly started job, or with `detach` only print its id."""
     if detach:
-        _say_started(directory, number, as_json=as_json)
+        _report_started(directory, number, as_json=as_json)
         return
     follow(directory, number, as_json=as_json)
 
@@ -165,46 +168,49 @@ def show_started(directory: Path, number: int, *, as_json: bool, detach: bool) -
 def take_up(
     directory: Path, kind: str, *, rate: str = "", as_json: bool = False, detach: bool = False
 ) -> Job | None:
-    """Go on with the job of a kind that is not over, or start one; show it until it ends.
+    """Resume the unfinished job of a kind, or start one, and follow it until it ends.
 
-    For what a person types again when it was interrupted. Gives the job, unless it is only started.
+    This makes a command safe to repeat after an interruption. Returns None with `detach`.
     """
-    bound = parse_rate(rate) if rate else None
+    limit = parse_rate(rate) if rate else None
     job = unfinished(directory, kind)
     if job is None:
-        number = ask_admin(directory, admin.JobStart(kind=kind, rate=bound)).id
+        number = ask_admin(directory, admin.JobStart(kind=kind, rate=limit)).id
     else:
         number = job.id
-        go_on(directory, job, bound)
+        go_on(directory, job, limit)
     if detach:
-        _say_started(directory, number, as_json=as_json)
+        _report_started(directory, number, as_json=as_json)
         return None
     return follow(directory, number, as_json=as_json)
 
 
 def unfinished(directory: Path, kind: str) -> Job | None:
-    """Give the job of a kind that is not over."""
-    known = [job for job in known_jobs(directory) if job.kind == kind]
-    return next((job for job in known if job.state not in ("done", "cancelled")), None)
+    """Return the running, paused or failed job of the given kind, if any."""
+    jobs = [job for job in known_jobs(directory) if job.kind == kind]
+    return next((job for job in jobs if job.state not in ("done", "cancelled")), None)
 
 
-def go_on(directory: Path, job: Job, bound: int | None) -> None:
-    """Have a job run, if it does not; `bound`: bytes a second from now on."""
-    if bound is not None:
-        ask_admin(directory, admin.JobControl(id=job.id, action="rate", rate=bound))
+def go_on(directory: Path, job: Job, limit: int | None) -> None:
+    """Resume a job unless it is running, and optionally set its limit in bytes per second."""
+    if limit is not None:
+        ask_admin(directory, admin.JobControl(id=job.id, action="rate", rate=limit))
     if job.state != "running":
         ask_admin(directory, admin.JobControl(id=job.id, action="resume"))
 
 
-def _say_started(directory: Path, number: int, *, as_json: bool) -> None:
-    said = f"job {number} runs; look: cfs admin job attach {number} --dir {typed(directory)}"
-    report("started", said, as_json=as_json, id=number)
+def _report_started(directory: Path, number: int, *, as_json: bool) -> None:
+    message = (
+        f"job {number} started; follow it with: cfs admin job attach {number} --dir "
+        f"{typed(directory)}"
+    )
+    report("started", message, as_json=as_json, id=number)
 
 
 def follow(directory: Path, number: int, *, as_json: bool, summary: Summary | None = None) -> Job:
-    """Show a job until it is over or paused; give it. Raises Refused when it did not succeed.
+    """Show a job's progress until it ends or pauses, and return its final state.
 
-    `summary` describes the result for people, in the place of the usual single line.
+    `summary` replaces the default result line. Raises Refused if the job fails or is cancelled.
     """
     return _show(
         lambda show: run_once(_follow, directory, number, show),
@@ -213,13 +219,13 @@ def follow(directory: Path, number: int, *, as_json: bool, summary: Summary | No
 
 
 def follow_on(mount: AskedMount, number: int, *, as_json: bool) -> Job:
-    """As `follow`, for whoever began the job, through his mount."""
+    """Follow a job through a mount, as the user who started it."""
 
     def watch(show: Show) -> Job:
         while True:
             job = msgspec.convert(mount.ask(Order(job=number)), Job)
             show(job)
-            if job.state in OVER or job.state == "paused":
+            if job.state in FINISHED or job.state == "paused":
                 return job
             time.sleep(POLL_S)
 
@@ -227,11 +233,12 @@ def follow_on(mount: AskedMount, number: int, *, as_json: bool) -> Job:
 
 
 def _show(
-    watch: Callable[[Show], Job], which: str, *, as_json: bool, summary: Summary | None = None
+    watch: Callable[[Show], Job], job_args: str, *, as_json: bool, summary: Summary | None = None
 ) -> Job:
-    """Show what `watch` tells of a job until it returns; `which`: how commands name it.
+    """Display the job updates from `watch` until it returns.
 
-    Raises Refused when the job did not succeed.
+    `job_args` identifies the job in suggested commands. Raises Refused if the
+    job fails or is cancelled.
     """
     show = print_event if as_json else Bar()
     try:
@@ -240,44 +247,50 @@ def _show(
         if isinstance(show, Bar):
             show.stop()
             typer.echo(
-                f"the job goes on; look again: cfs admin job attach {which}; "
-                f"end it: cfs admin job cancel {which}"
+                f"the job keeps running; follow it with: cfs admin job attach {job_args}; "
+                f"cancel it with: cfs admin job cancel {job_args}"
             )
         raise typer.Exit(0) from None
     finally:
         if isinstance(show, Bar):
             show.stop()
     if job.state in ("failed", "cancelled"):
-        what = f": {job.last_error}" if job.last_error else ""
-        then = f"; mend it, then cfs admin job resume {which}" if job.state == "failed" else ""
-        raise Refused(f"job {job.id} ({job.kind}) {job.state}{what}{then}")
+        cause = f": {job.last_error}" if job.last_error else ""
+        advice = (
+            f"; fix the cause, then run cfs admin job resume {job_args}"
+            if job.state == "failed"
+            else ""
+        )
+        raise Refused(f"job {job.id} ({job.kind}) {job.state}{cause}{advice}")
     if not as_json:
-        typer.echo(summary(job) if summary and job.state == "done" else _end_text(job, which))
+        typer.echo(summary(job) if summary and job.state == "done" else _end_text(job, job_args))
     return job
 
 
 async def _follow(directory: Path, number: int, show: Show) -> Job:
-    import trio  # noqa: PLC0415 - as in `ask`
+    import trio  # noqa: PLC0415 - slow import
 
-    from cfs.fs.node.process import Process  # noqa: PLC0415 - likewise
+    from cfs.fs.node.process import Process  # noqa: PLC0415 - slow import
 
     process = Process(directory)
-    request, told = admin.JobGet(id=number), False
+    request, warned = admin.JobGet(id=number), False
     async with trio.open_nursery() as nursery:
         await nursery.start(process.pool.run)
         while True:
             try:
                 reply = await process.leader.ask("root.admin", admin.pack(request), timeout_s=5.0)
             except (Retryable, DeadlineExceeded) as error:
-                if not told:  # a new leader is being elected as a rule: it goes on with the job
-                    typer.echo(f"no answer yet ({error}); ^C ends this, not the job", err=True)
-                told = True
+                if not warned:  # usually an election; the new leader resumes the job
+                    typer.echo(
+                        f"no response yet ({error}); Ctrl-C leaves the job running", err=True
+                    )
+                warned = True
                 await trio.sleep(POLL_S)
                 continue
-            told = False
+            warned = False
             job = admin.unpack(request, reply).job
             show(job)
-            if job.state in OVER or job.state == "paused":
+            if job.state in FINISHED or job.state == "paused":
                 break
             await trio.sleep(POLL_S)
         await process.view.settle()
@@ -286,7 +299,7 @@ async def _follow(directory: Path, number: int, show: Show) -> Job:
 
 
 class Bar:
-    """A progress bar for people: bar, share, rate, estimate, what is being done."""
+    """A job's progress bar, with percentage, rate, estimated time and current step."""
 
     def __init__(self, *, stderr: bool = False) -> None:
         self._progress = Progress(
@@ -298,7 +311,7 @@ class Bar:
         self._task: TaskID | None = None
 
     def __call__(self, job: Job) -> None:
-        """Show a job as it is described by now."""
+        """Update the progress bar from the job's latest state."""
         total = job.total or None
         text = one_line(progress_text(job))
         if job.state == "running" and job.last_error:
@@ -310,27 +323,27 @@ class Bar:
         self._progress.update(self._task, completed=job.done, total=total, text=text)
 
     def stop(self) -> None:
-        """Leave the last line as it is."""
+        """Stop updating the progress bar, leaving its last line on the screen."""
         self._progress.stop()
 
 
-def print_event(job: Job, told: Collection[str] = Job.__struct_fields__) -> None:
-    """Print a job as an event, for programs, with the fields that they are told."""
-    event = "end" if job.state in OVER else "progress"
-    known = admin.plain(job)
-    fields = {name: known[name] for name in told if name in known}
+def print_event(job: Job, names: Collection[str] = Job.__struct_fields__) -> None:
+    """Print the selected fields of a job as a JSON event."""
+    event = "end" if job.state in FINISHED else "progress"
+    values = admin.plain(job)
+    fields = {name: values[name] for name in names if name in values}
     typer.echo(json.dumps({"event": event, **fields}, default=_plain))
 
 
-def _end_text(job: Job, which: str) -> str:
+def _end_text(job: Job, job_args: str) -> str:
     if job.state == "paused":
-        return f"job {job.id} is paused; let it go on: cfs admin job resume {which}"
-    said = "; ".join(
+        return f"job {job.id} is paused; resume it with: cfs admin job resume {job_args}"
+    message = "; ".join(
         f"{name} {', '.join(map(str, value)) if isinstance(value, list) else value}"
         for name, value in job.result.items()
         if value != []
     )
-    return f"job {job.id} ({job.kind}) done: {one_line(said or progress_text(job))}"
+    return f"job {job.id} ({job.kind}) done: {one_line(message or progress_text(job))}"
 
 
 def _control(
@@ -341,27 +354,27 @@ def _control(
         job = ask_admin(directory, admin.JobControl(id=number, action=action, rate=rate)).job
     else:
         with asked_mount(on) as mount:
-            answer = mount.ask(Order(job=number, action=action, rate=rate))
-        job = msgspec.convert(answer, Job)
-    said = f"job {number} ({job.kind}) is {job.state}, bound {rate_text(job.rate)}"
-    report(_DONE[action], said, as_json=as_json, **_plain_jobs([job])[0])
+            reply = mount.ask(Order(job=number, action=action, rate=rate))
+        job = msgspec.convert(reply, Job)
+    message = f"job {number} ({job.kind}) is {job.state}, rate limit {rate_text(job.rate)}"
+    report(_DONE[action], message, as_json=as_json, **_plain_jobs([job])[0])
 
 
 _DONE = {"pause": "paused", "resume": "resumed", "cancel": "cancelled", "rate": "limited"}
 
 
 def known_jobs(directory: Path) -> tuple[Job, ...]:
-    """Ask for every job that is remembered, oldest first."""
+    """Fetch all jobs that the cluster has on record, oldest first."""
     return ask_admin(directory, admin.JobList()).jobs
 
 
 def _table(jobs: Sequence[Job], *, every: bool) -> Table | str:
     shown = [job for job in jobs if every or job.state not in ("done", "cancelled")]
     if not shown:
-        over = len(jobs)
-        return f"no jobs run; {over} are over: see --all" if over else "no jobs"
+        finished = len(jobs)
+        return f"no jobs are running; {finished} finished: see --all" if finished else "no jobs"
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("id", "kind", "state", "started", "by", "bound", "progress", "last error"):
+    for column in ("id", "kind", "state", "started", "by", "limit", "progress", "last error"):
         table.add_column(column, no_wrap=column not in ("progress", "last error"))
     for job in shown:
         started = datetime.fromtimestamp(job.started_ms / 1000, UTC)
@@ -380,4 +393,4 @@ def _plain_jobs(jobs: Iterable[Job]) -> Any:
 def _plain(value: object) -> str:
     if isinstance(value, bytes):
         return value.hex()
-    raise TypeError(f"{type(value).__name__} in a job's figures")
+    raise TypeError(f"cannot encode {type(value).__name__} in a job's result")

@@ -1,7 +1,7 @@
-"""`cfs node lost` and `cfs node tokens`: what to do about what may be in wrong hands.
+"""`cfs node lost` and `cfs node tokens`: respond to lost or stolen credentials.
 
-A lost machine is shut out first; then what it could have left behind is withdrawn; then what is
-written from now on gets a key that it never had. What no command can undo is said at the end.
+The member's certificates are revoked first, then any join tokens it could have created. Then the
+volume key is rotated, so that it cannot decrypt new data. The remaining risks are printed last.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import NodeDirectory
 
 ROUNDS_MAX = 10
-"""Times that certificates are looked for: one may have been renewed while it was revoked."""
+"""Maximum revocation rounds; a certificate may be renewed while it is being revoked."""
 _MAKES_MEMBERS = (Role.ADMIN, Role.META)
 _READ = (
-    "what was stored until now can be read by whoever kept its keys and reaches the storage: "
-    "cfs key rotate --reseal ends that"
+    "anyone with its keys and access to the storage can still read existing data: "
+    "re-encrypt it with cfs key rotate --reseal"
 )
 _KEYS = (
-    "its directory has every key, and opens everything until these three are done, in this order: "
-    "cfs cluster rotate-ca, cfs key replace-master, cfs key rotate --reseal"
+    "its directory contains every key, and gives full access until you run, in this "
+    "order: cfs cluster rotate-ca, cfs key replace-master, cfs key rotate --reseal"
 )
-_MEMBERS = "look through 'cfs node list' for members that nobody knows, and revoke them"
-_S3 = "S3 keys that it had are to be made anew"
+_MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
+_S3 = "replace the S3 keys that it had access to"
 REMAINS = {
     Role.CLIENT: (_READ,),
     Role.READER: (_READ,),
     Role.GATEWAY: (_READ, _S3),
     Role.STORAGE: (
-        "its disks hold ciphertext only; what they held is made anew on other nodes (cfs status)",
+        "its disks hold ciphertext only; their data is rebuilt on other nodes (cfs status)",
     ),
     Role.ADMIN: (
         _MEMBERS,
-        "if there is a metadata node among them: cfs node lost says what to do then",
+        "if one of them is a metadata node, run cfs node lost for it too",
         _READ,
     ),
     Role.META: (
@@ -59,50 +59,57 @@ REMAINS = {
 
 
 _SUFFIX = re.compile(r"-(disk|client|reader|gateway|admin)$")
-"""What `joining` puts behind a machine's name."""
+"""The role suffixes that `cfs node join` appends to a machine's name."""
 
 
 @app.command()
 def lost(
-    name: Annotated[str, typer.Argument(help="Whose machine or directory it is: cfs node list.")],
+    name: Annotated[str, typer.Argument(help="Member name, as shown by `cfs node list`.")],
     directory: OneAdministrator,
     role: Annotated[str, typer.Option(help="Needed when several roles share the name.")] = "",
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Shut out whoever is lost or stolen, withdraw what it may have left, and say what remains."""
+    """Revoke all access of a lost or stolen member.
+
+    Revokes its certificates and, depending on its role, revokes unused join tokens and rotates the
+    volume key. Then lists the steps that remain for you.
+    """
     if role and role not in tuple(Role):
-        raise Refused(f"{role} is no role; see 'cfs node list'")
-    # who is revoked already is in no list, and may be named with its role
-    found = Role(role or role_of(directory, name, ""))
+        raise Refused(f"{role} is not a role; see 'cfs node list'")
+    # A member that is already revoked is not listed, but can be specified with its role.
+    member_role = Role(role or role_of(directory, name, ""))
     own = NodeDirectory(directory).membership()
-    if (own.name, own.role) == (name, found):
+    if (own.name, own.role) == (name, member_role):
         raise Refused(
-            f"{directory} is {name}'s own: use another administrator's directory (--dir), or make "
-            "one on a metadata node's machine: cfs node recover-admin"
+            f"{directory} is {name}'s own directory: use another administrator's "
+            "(--dir), or create one on a metadata node's machine with cfs node "
+            "recover-admin"
         )
     done = []
-    for step in _steps(directory, name, found):
+    for step in _steps(directory, name, member_role):
         done.append(step)
         if not as_json:
             typer.echo(f"done: {step}")
-    remains = [text.format(name=name) for text in REMAINS[found]]
+    remains = [text.format(name=name) for text in REMAINS[member_role]]
     remains += [
-        f"the same machine has {role} {other}, which is let in still: cfs node lost {other}"
+        f"the same machine has {role} {other}, which still has access: cfs node lost {other}"
         for role, other in _others(directory, name)
     ]
     if as_json:
-        typer.echo(json.dumps({"name": name, "role": found, "done": done, "remains": remains}))
+        typer.echo(
+            json.dumps({"name": name, "role": member_role, "done": done, "remains": remains})
+        )
     for text in () if as_json else remains:
-        typer.echo(f"left: {text}")
+        typer.echo(f"to do: {text}")
 
 
 def _others(directory: Path, name: str) -> list[tuple[str, str]]:
-    """List the members that `cfs node join` has named after the same machine, by role and name."""
+    """Return the role and name of the other members enrolled from the same machine."""
     machine = _SUFFIX.sub("", name)
-    known = ask_admin(directory, admin.CertificateList()).certificates
+    certificates = ask_admin(directory, admin.CertificateList()).certificates
     return sorted({
         (row.role, row.name)
-        for row in known
+        for row in certificates
         if _SUFFIX.sub("", row.name) == machine and row.name != name and not row.revoked
     })  # fmt: skip
 
@@ -115,41 +122,43 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
         if not now:
             break
     else:
-        raise Refused(f"{role} {name} is renewed again and again; run this once more")
-    yield f"{revoked} certificates of {role} {name} are revoked, everywhere and for good"
+        raise Refused(f"{role} {name} keeps renewing its certificate; run this command again")
+    yield f"{revoked} certificates of {role} {name} are revoked permanently"
     if role in _MAKES_MEMBERS:
-        open_tokens = _unused(directory)  # whatever this machine's clock says of them
+        open_tokens = _unused(directory)  # expired ones too: the local clock may be wrong
         for token in open_tokens:
             ask_admin(directory, admin.TokenRevoke(token_id=token.token_id))
-        yield f"{len(open_tokens)} unused tokens are withdrawn"
+        yield f"{len(open_tokens)} unused tokens are revoked"
     if role != Role.STORAGE:
         version = ask_admin(directory, admin.KeyRotate()).version
-        yield f"volume key {version} seals what is written from now on"
+        yield f"volume key {version} encrypts all new data"
 
 
 @app.command()
 def tokens(
     directory: OneAdministrator,
-    revoke: Annotated[str, typer.Option(help="Withdraw this one; all: every one.")] = "",
+    revoke: Annotated[str, typer.Option(help="Revoke the token with this id, or `all`.")] = "",
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List the tokens that still let somebody join, or withdraw them."""
-    found = _open_tokens(directory)
+    """List or revoke unused join tokens."""
+    selected = _open_tokens(directory)
     if revoke:
-        found = [t for t in found if revoke in ("all", t.token_id)]
-        if not found and revoke != "all":
+        selected = [t for t in selected if revoke in ("all", t.token_id)]
+        if not selected and revoke != "all":
             raise NotFound(f"no unused token {revoke}; see 'cfs node tokens'")
-        for token in found:
+        for token in selected:
             ask_admin(directory, admin.TokenRevoke(token_id=token.token_id))
     if as_json:
-        typer.echo(json.dumps({"revoked" if revoke else "tokens": [admin.plain(t) for t in found]}))
+        typer.echo(
+            json.dumps({"revoked" if revoke else "tokens": [admin.plain(t) for t in selected]})
+        )
         return
-    for token in found:
-        ends = datetime.fromtimestamp(token.expires_ms / 1000, UTC)
-        said = "withdrawn" if revoke else f"until {ends:%Y-%m-%d %H:%M} UTC"
-        typer.echo(f"{token.token_id}  {token.role:8}  {said}")
-    if not found:
-        typer.echo("no token is open")
+    for token in selected:
+        expires = datetime.fromtimestamp(token.expires_ms / 1000, UTC)
+        message = "revoked" if revoke else f"until {expires:%Y-%m-%d %H:%M} UTC"
+        typer.echo(f"{token.token_id}  {token.role:8}  {message}")
+    if not selected:
+        typer.echo("no unused tokens")
 
 
 def _open_tokens(directory: Path) -> list[admin.TokenRow]:

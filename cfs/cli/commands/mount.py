@@ -46,9 +46,9 @@ __all__ = ["View", "check_options", "mount", "start"]
 
 MOUNT_S = 60.0
 HINT_S = 5.0
-"""After this time a terminal is told why `cfs mount` has not returned."""
-LET_GO_S = 200.0
-"""What a daemon may take to give its mount, and with it the address of its metrics, to the next."""
+"""Delay before `cfs mount` prints on a terminal that it is still waiting."""
+HANDOVER_S = 200.0
+"""How long the old daemon may take to hand over its mount and metrics address."""
 BINDINGS = ("kernel", "pyfuse3")
 
 
@@ -56,57 +56,56 @@ def mount(
     mountpoint: Annotated[Path, typer.Argument(help="An empty directory.", parser=Path)],
     directory: Client,
     read_only: Annotated[  # noqa: FBT002
-        bool, typer.Option("--read-only", help="Refuse changes; a reader's mount always does.")
+        bool, typer.Option("--read-only", help="Mount read-only. Implied for the reader role.")
     ] = False,
     root_squash: Annotated[  # noqa: FBT002
-        bool, typer.Option("--root-squash", help="Root has nobody's rights here (user 65534).")
+        bool, typer.Option("--root-squash", help="Map root to the user nobody (uid 65534).")
     ] = False,
     noatime: Annotated[  # noqa: FBT002
-        bool, typer.Option("--noatime", help="Reading moves no access time; else relatime.")
+        bool, typer.Option("--noatime", help="Do not update access times. Default: relatime.")
     ] = False,
     suid: Annotated[  # noqa: FBT002
         bool,
-        typer.Option(
-            "--suid", help="Let programs here run as their owner; root of any client can."
-        ),
+        typer.Option("--suid", help="Honour set-id bits, which root on any client can set."),
     ] = False,
     dev: Annotated[  # noqa: FBT002
-        bool, typer.Option("--dev", help="Let device files here be devices; likewise.")
+        bool,
+        typer.Option("--dev", help="Honour device files, which root on any client can create."),
     ] = False,
     subdir: Annotated[
         str,
         typer.Option(
             "--subdir",
-            help="Mount only this directory, a path from the root: a view, not a boundary.",
+            help="Mount only this path from the CFS root. Not a security boundary.",
         ),
     ] = "",
     exclusive: Annotated[  # noqa: FBT002
         bool,
         typer.Option(
-            "--exclusive", help="Only while nobody else mounts: the kernel writes back by itself."
+            "--exclusive", help="Be the only client, which enables the kernel's write-back cache."
         ),
     ] = False,
     binding: Annotated[
-        str, typer.Option("--binding", help="kernel or pyfuse3; else as configured.")
+        str,
+        typer.Option("--binding", help="FUSE binding: kernel or pyfuse3. Default: from cfs.toml."),
     ] = "",
     foreground: Annotated[  # noqa: FBT002
-        bool, typer.Option("--foreground", help="Stay; systemd wants that.")
+        bool, typer.Option("--foreground", help="Run in the foreground, for systemd.")
     ] = False,
     take_over: Annotated[  # noqa: FBT002
-        bool, typer.Option("--take-over", help="Take a live mount over; see cfs remount.")
+        bool, typer.Option("--take-over", help="Take over a live mount; see cfs remount.")
     ] = False,
     metrics: Metrics = "",
     as_json: Json = False,  # noqa: FBT002
     wait: Annotated[
         str,
-        typer.Option(
-            "--wait", help="How long to wait for a cluster that does not answer yet; else 60 s."
-        ),
+        typer.Option("--wait", help="How long to wait for the cluster to come up. Default: 60s."),
     ] = "",
 ) -> None:
-    """Mount the file system; returns when it is usable. It takes the place of a dead mount.
+    """Mount the file system.
 
-    Another user than root mounts for himself alone, unless /etc/fuse.conf says user_allow_other.
+    Returns when the mount is usable. A dead mount at the same path is replaced. A mount by a
+    non-root user is private to that user unless /etc/fuse.conf contains user_allow_other.
     """
     if not take_over:
         _check(mountpoint)
@@ -122,26 +121,26 @@ def mount(
         _serve(directory, mountpoint, view, binding, startup, take_over=take_over, metrics=metrics)
     else:
         start(mountpoint, directory, view, binding=binding, metrics=metrics, startup=startup)
-        said = f"mounted {mountpoint}; 'cfs umount {mountpoint}' unmounts"
+        message = f"mounted {mountpoint}; 'cfs umount {mountpoint}' unmounts"
         if not others_allowed():
-            said += "\nonly you can use it: /etc/fuse.conf does not say user_allow_other"
-        report("mounted", said, as_json=as_json, mountpoint=mountpoint, directory=directory)
+            message += "\nonly you can use it: /etc/fuse.conf does not contain user_allow_other"
+        report("mounted", message, as_json=as_json, mountpoint=mountpoint, directory=directory)
 
 
 def check_options(view: View, binding: str) -> None:
     """Raise Refused for options that cannot be applied together, or by this user."""
     if binding and binding not in BINDINGS:
-        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
+        raise Refused(f"{binding} is not a FUSE binding; choose {' or '.join(BINDINGS)}")
     if view.exclusive and binding == "pyfuse3":
-        raise Refused("--exclusive needs the kernel binding; leave --binding away")
+        raise Refused("--exclusive needs the kernel binding; omit --binding")
     if (view.suid or view.dev) and os.geteuid():
-        raise Refused("only root mounts with --suid or --dev; leave them away")
+        raise Refused("only root can mount with --suid or --dev; omit them")
 
 
 def _startup(wait: str, *, take_over: bool) -> Startup:
     if take_over:
         if wait:
-            raise Refused("--take-over does not wait for the cluster; leave --wait away")
+            raise Refused("--take-over does not wait for the cluster; omit --wait")
         return Startup(wait_s=0)
     startup = mount_options.startup_from_environment()
     if wait:
@@ -152,15 +151,17 @@ def _startup(wait: str, *, take_over: bool) -> Startup:
 def _check(mountpoint: Path) -> None:
     if is_gone(mountpoint):
         return
-    there = mount_at(mountpoint)
-    if there is not None:
+    existing = mount_at(mountpoint)
+    if existing is not None:
         raise Refused(f"{mountpoint} is a mount point already; choose another directory")
     if not mountpoint.is_dir():
-        raise Refused(f"{mountpoint} is not a directory; make it first")
+        raise Refused(f"{mountpoint} is not a directory; create it first")
     try:
         empty = not any(mountpoint.iterdir())
     except PermissionError as error:
-        raise Refused(f"{mountpoint} is not yours to mount on; choose another directory") from error
+        raise Refused(
+            f"no permission to mount on {mountpoint}; choose another directory"
+        ) from error
     if not empty:
         raise Refused(f"{mountpoint} is not empty; choose an empty directory")
 
@@ -173,30 +174,30 @@ def start(
     _check(mountpoint)
     configuration_of(directory)
     point = resolved(mountpoint)
-    words = ["mount", "--foreground", "--dir", str(directory.absolute())]
-    words += view.words()
+    arguments = ["mount", "--foreground", "--dir", str(directory.absolute())]
+    arguments += view.words()
     if binding:
-        words += ["--binding", binding]
+        arguments += ["--binding", binding]
     if metrics:
-        words += ["--metrics", metrics]
-    words.append(point)
+        arguments += ["--metrics", metrics]
+    arguments.append(point)
     output = directory / "log" / "mount.log"
-    upon_dead = device_of(point) is not None
+    covers_dead_mount = device_of(point) is not None
     startup = startup or Startup()
     environment = {mount_options.VARIABLE: startup.encode()}
-    pid = processes.start(words, directory, output, environment=environment)
+    pid = processes.start(arguments, directory, output, environment=environment)
     deadline = time.monotonic() + startup.wait_s + MOUNT_S
     hint_at = time.monotonic() + HINT_S if os.isatty(2) else math.inf
     while device_of(point) is None or answer_of(Path(point), ANSWER_S) != 0:
         if processes.running(directory) != pid:
-            if not upon_dead:
+            if not covers_dead_mount:
                 clear_dead(mountpoint)
             raise processes.ProcessError(
                 f"mounting {mountpoint} failed: {processes.last_line(output)}"
             )
         if time.monotonic() > deadline:
             processes.stop(directory, patience_s=2)
-            if not upon_dead:
+            if not covers_dead_mount:
                 clear_dead(mountpoint)
             raise processes.ProcessError(f"{mountpoint} was not mounted in time; see {output}")
         if time.monotonic() > hint_at:
@@ -212,7 +213,7 @@ def _serve(
     configuration = configuration_of(directory)
     metrics = metrics or configuration.metrics.listen
     meter = Meter()
-    serve_mount = _serving(
+    serve_mount = _load_binding(
         binding or configuration.client.binding, directory, meter if metrics else None
     )
     point = resolved(mountpoint)
@@ -224,20 +225,19 @@ def _serve(
         return taken[0].state.files
 
     async def run(nursery: trio.Nursery) -> None:
-        # inside another CFS mount the attribute would hold for every machine
+        # Inside another CFS mount, the immutable attribute would apply to every machine.
         if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
             seal(point)
         node = ClientNode(directory)
         node.process.metrics = metrics
         await node.observe(
             nursery, functools.partial(clients.mount, meter=meter),
-            patience_s=LET_GO_S if take_over else 0,
+            patience_s=HANDOVER_S if take_over else 0,
         )  # fmt: skip
         reader = node.process.member.role == Role.READER
         if reader and view.exclusive:
             raise Refused(
-                "this client may only read, so it cannot have the file system alone; leave "
-                "--exclusive away"
+                "this client may only read, so it cannot mount exclusively; omit --exclusive"
             )
         files = await node.start(
             nursery, adopt if take_over else None, exclusive=view.exclusive, wait_s=startup.wait_s
@@ -270,11 +270,11 @@ def _serve(
         )
         if taken:
             serve = functools.partial(serve, taken=taken[0])
-        tell = functools.partial(announce, directory, point, options.name)
+        on_ready = functools.partial(announce, directory, point, options.name)
         beside = Beside(node, directory)
         if not options.read_only and not options.exclusive:
             nursery.start_soon(beside.run)
-        await serve_to_the_end(serve, tell, nursery.cancel_scope.cancel)
+        await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel)
         await beside.stop()
         nursery.cancel_scope.cancel()
 
@@ -282,17 +282,17 @@ def _serve(
 
 
 async def _probe(node: ClientNode) -> None:
-    """Raise why the cluster does not serve this client, if so."""
+    """Check that the cluster serves this client, and raise the error if it does not."""
     try:
-        ask = node.process.leader.ask
-        await ask("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
+        call = node.process.leader.ask
+        await call("root.keys", GetVolumeKeys(), timeout_s=PROBE_S, attempt_s=PROBE_S / 3)
     except DeadlineExceeded as error:
-        said = str(error).removeprefix("root.keys: ")
-        raise DeadlineExceeded(said, **error.detail) from error
+        message = str(error).removeprefix("root.keys: ")
+        raise DeadlineExceeded(message, **error.detail) from error
 
 
-def _door(directory: Path) -> Door:
-    """Give the way out of this process for its mount."""
+def _handover_socket(directory: Path) -> Door:
+    """Return the socket through which this daemon hands its mount over to a successor."""
 
     def leave(begin: Callable[[], None]) -> None:
         (directory / processes.PID_FILE).unlink(missing_ok=True)
@@ -303,24 +303,28 @@ def _door(directory: Path) -> Door:
 
 
 async def _root_of(files: Files, path: str) -> int:
-    """Give the inode of a directory by its path. Raises Refused."""
+    """Return the inode number of the directory given with --subdir. Raises Refused."""
     try:
         attr = await files.walk(path)
     except FsError as error:
         raise Refused(
-            f"--subdir {path}: {os.strerror(error.errno)}; make it on a mount of the whole first"
+            f"--subdir {path}: {os.strerror(error.errno)}; create it on a full mount first"
         ) from error
     if not stat.S_ISDIR(attr.mode):
         raise Refused(f"--subdir {path} is not a directory; choose one")
     return attr.ino
 
 
-def _serving(binding: str, directory: Path, meter: Meter | None) -> Callable[..., Awaitable[None]]:
-    """Give what serves a mount; only the binding in use is imported."""
+def _load_binding(
+    binding: str, directory: Path, meter: Meter | None
+) -> Callable[..., Awaitable[None]]:
+    """Return the serve function of a FUSE binding, importing only that binding."""
     if binding not in BINDINGS:
-        raise Refused(f"{binding} is no binding; choose {' or '.join(BINDINGS)}")
+        raise Refused(f"{binding} is not a FUSE binding; choose {' or '.join(BINDINGS)}")
     if binding == "kernel":
-        return functools.partial(kernel_mount.serve_mount, door=_door(directory), meter=meter)
+        return functools.partial(
+            kernel_mount.serve_mount, door=_handover_socket(directory), meter=meter
+        )
     module = importlib.import_module("cfs.fs.gateway.fuse.libfuse.mount")
     served: Callable[..., Awaitable[None]] = module.serve_mount
     return served

@@ -40,7 +40,7 @@ def mount_helper(
     _kind: Annotated[str, typer.Option("-t", help="The type that selected this helper.")] = "",
     namespace: Annotated[str, typer.Option("-N", hidden=True)] = "",
 ) -> None:
-    """Mount for fstab and mount -t cfs, which run this command through /sbin/mount.cfs.
+    """Mount from fstab or mount -t cfs (run by /sbin/mount.cfs).
 
     The options ro, root_squash, noatime, suid, dev, exclusive, subdir=PATH,
     binding=NAME, metrics=HOST:PORT and wait=SECONDS are those of cfs mount. The
@@ -91,7 +91,7 @@ def _is_mounted(directory: Path, mountpoint: Path) -> bool:
 
 
 def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
-    """Refuse a remount that changes an option of the daemon: it reaches only the kernel.
+    """Refuse a remount that changes a daemon option, since it only reaches the kernel.
 
     An option that is left out stays as it is.
     """

@@ -1,4 +1,4 @@
-"""`cfs node`: tokens to join with, joining, who has joined, and shutting out."""
+"""`cfs node`: join tokens, enrolment, the member list and certificate revocation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from cfs.net.identity import Identity
 from cfs.net.token import decode_token, decode_tokens, encode_tokens
 
 app = typer.Typer(
-    help="Let nodes and clients join; list them; shut them out.", no_args_is_help=True
+    help="Add, list, drain, repair and remove nodes and clients.", no_args_is_help=True
 )
 
 app.command("replace-disk")(replace_disk)
@@ -56,25 +56,32 @@ def token(
     role: Annotated[
         str,
         typer.Option(
-            help="meta, storage, client, reader (a client that can change nothing), gateway, admin;"
-            " or several: meta,storage,client."
+            help=(
+                "meta, storage, client, reader (a read-only client), gateway or admin; or "
+                "a list such as meta,storage,client."
+            )
         ),
     ],
-    valid_hours: Annotated[float, typer.Option(help="How long it may be used.")] = 1.0,
+    valid_hours: Annotated[float, typer.Option(help="Hours until the token expires.")] = 1.0,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Make a token: it lets one machine join, once, with this role or all of these."""
-    roles = [one.strip() for one in role.split(",")]
+    """Create a single-use join token for a new machine.
+
+    Run this as an administrator, then pass the token to `cfs node join` on the new machine.
+    """
+    roles = [item.strip() for item in role.split(",")]
     if len(set(roles)) < len(roles):
-        raise ConfigurationError(f"'{role}' names a role twice; write each once")
-    made = [make_token(directory, one, valid_hours) for one in roles]
-    whole = made[0] if len(made) == 1 else encode_tokens([decode_token(one) for one in made])
+        raise ConfigurationError(f"'{role}' names a role twice; list each role once")
+    encoded = [make_token(directory, item, valid_hours) for item in roles]
+    combined = (
+        encoded[0] if len(encoded) == 1 else encode_tokens([decode_token(item) for item in encoded])
+    )
     valid_s = int(valid_hours * 3600)
-    report("created", whole, as_json=as_json, token=whole, roles=roles, valid_s=valid_s)
+    report("created", combined, as_json=as_json, token=combined, roles=roles, valid_s=valid_s)
 
 
 def make_token(directory: Path, role: str, valid_hours: float = 1.0) -> str:
-    """Ask the root leader for a token, as the administrator in `directory`."""
+    """Request a join token from the root leader, as the administrator in `directory`."""
     request = api.TokenCreate(role=role, valid_s=int(valid_hours * 3600))
     return ask_admin(directory, request).token
 
@@ -84,46 +91,50 @@ def join(
     directory: Annotated[
         Path,
         typer.Option(
-            "--dir", help="Directory of the identity; with several roles, each gets one in it."
+            "--dir", help="Directory to create. With several roles, each gets a subdirectory."
         ),
     ],
-    name: Annotated[str, typer.Option(help="Name of this node, client or machine, unique.")],
+    name: Annotated[str, typer.Option(help="Unique name of this node, client or machine.")],
     token: Annotated[
-        str, typer.Option(help="From `cfs node token`; other users see it while this runs.")
+        str, typer.Option(help="The join token. Visible in the process list; prefer --token-file.")
     ] = "",
     token_file: Annotated[
         Path | None, typer.Option(help="File with the token; - for standard input.")
     ] = None,
-    role: Annotated[str, typer.Option(help="Checked against the token's.")] = "",
-    host: Annotated[str, typer.Option(help="Address this node serves at.")] = "",
+    role: Annotated[str, typer.Option(help="Fail unless the token is for these roles.")] = "",
+    host: Annotated[
+        str, typer.Option(help="Address at which other machines reach this node.")
+    ] = "",
     port: Annotated[
         int,
         typer.Option(
-            help="Port this node serves at; 0: 7001 for metadata, 7101 for storage. With both, the "
-            "metadata node's; the storage node's is 100 higher."
+            help=(
+                "Port to listen on. 0 selects 7001 for metadata and 7101 for storage. With "
+                "both roles, the storage node uses this port plus 100."
+            )
         ),
     ] = 0,
     domain: Domain = "",
     disk: Annotated[
-        list[Path] | None, typer.Option(help="Storage: a disk's directory; repeatable.")
+        list[Path] | None, typer.Option(help="Data directory of a storage disk. Repeatable.")
     ] = None,
-    log_file: Annotated[str, typer.Option(help="Log file; empty: standard error.")] = "",
+    log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     start: units.Start = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Enrol this directory as a node or client, or this machine with every role of its token.
+    """Join this machine to a cluster, using a token.
 
-    Interrupted, the same command goes on where it was.
+    Enrols every role in the token from `cfs node token`. If it is interrupted, run it again.
     """
     tokens = decode_tokens(joining.read_token(token, token_file))
-    roles = [one.role for one in tokens]
-    if role and {one.strip() for one in role.split(",")} != set(roles):
+    roles = [item.role for item in tokens]
+    if role and {item.strip() for item in role.split(",")} != set(roles):
         raise Refused(
-            f"this token is for the role {','.join(roles)}, not {role}; leave --role away, or make "
-            "another with 'cfs node token'"
+            f"this token is for the role {','.join(roles)}, not {role}; omit --role, or "
+            "create another with 'cfs node token'"
         )
     machine = len(roles) > 1 or (start and directory.absolute() == units.PLACE)
-    homes = {one: directory / one if machine else directory for one in roles}
+    homes = {item: directory / item if machine else directory for item in roles}
     started = units.units_of(homes) if start else []
     wanted = joining.Joining(
         name=name, host=host, port=port, domain=domain, disks=tuple(disk or ()), log_file=log_file
@@ -139,13 +150,13 @@ def join(
         if shortage := joining.storage_shortage(homes.values()):
             typer.echo(f"! {shortage}", err=True)
     elif not as_json:
-        _say_next(homes, name)
-    if doubt := address.warning(host) if host else "":
-        typer.echo(f"! {doubt}", err=True)
+        _print_next_steps(homes, name)
+    if warning := address.warning(host) if host else "":
+        typer.echo(f"! {warning}", err=True)
 
 
-def _say_next(homes: dict[str, Path], name: str) -> None:
-    following = {
+def _print_next_steps(homes: dict[str, Path], name: str) -> None:
+    commands = {
         "meta": "cfs serve meta --dir {}",
         "storage": "cfs serve storage --dir {}",
         "client": "cfs mount --dir {} MOUNTPOINT",
@@ -155,14 +166,14 @@ def _say_next(homes: dict[str, Path], name: str) -> None:
     if len(homes) == 1:
         ((role, home),) = homes.items()
         typer.echo(
-            f"joined as {role} {name}; next: {following.get(role, 'cfs status').format(home)}"
+            f"joined as {role} {name}; next: {commands.get(role, 'cfs status').format(home)}"
         )
         return
     try:
         typer.echo(f"next: systemctl enable --now {' '.join(units.units_of(homes))}")
     except Refused:
         for role, home in homes.items():
-            typer.echo(f"next: {following.get(role, 'cfs status').format(home)}")
+            typer.echo(f"next: {commands.get(role, 'cfs status').format(home)}")
 
 
 @app.command("list")
@@ -170,10 +181,11 @@ def list_members(
     directory: OneAdministrator,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List everybody who may take part: nodes, clients, administrators.
+    """List all members and their certificates.
 
-    Whoever was away for so long that its certificate has ended is `away`: it is let in again and
-    gets a new one, unless it is revoked.
+    Members are nodes, clients, gateways and administrators. The state `away` means that the
+    certificate expired while the member was offline. It is renewed when the member returns, unless
+    it was revoked.
     """
     members = _members(directory)
     if as_json:
@@ -191,31 +203,34 @@ def list_members(
 @app.command()
 def revoke(
     directory: OneAdministrator,
-    name: Annotated[str, typer.Option(help="Whose certificates; see `cfs node list`.")] = "",
+    name: Annotated[str, typer.Option(help="Member name, as shown by `cfs node list`.")] = "",
     role: Annotated[str, typer.Option(help="Needed when several roles share the name.")] = "",
     serial: Annotated[
         str,
-        typer.Option(help="One certificate, also one in no list, by its serial number."),
+        typer.Option(help="Revoke one certificate by serial number, even an unlisted one."),
     ] = "",
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Shut a node, client or administrator out: its certificates are refused from now on."""
+    """Revoke the certificates of a node, client or administrator.
+
+    Use this to retire a member. For a lost or stolen machine, use `cfs node lost`.
+    """
     if bool(name) == bool(serial):
-        raise ConfigurationError("say whom to shut out: --name, or --serial for one certificate")
+        raise ConfigurationError("specify what to revoke: --name, or --serial for one certificate")
     if name:
-        whose = api.Revoke(name=name, role=role_of(directory, name, role))
+        request = api.Revoke(name=name, role=role_of(directory, name, role))
     else:
-        whose = api.Revoke(serial=_serial_of(serial))
-    count = ask_admin(directory, whose).revoked
-    said = f"revoked {count} certificates of {name or serial}"
-    report("revoked", said, as_json=as_json, **api.plain(whose), certificates=count)
+        request = api.Revoke(serial=_parse_serial(serial))
+    count = ask_admin(directory, request).revoked
+    message = f"revoked {count} certificates of {name or serial}"
+    report("revoked", message, as_json=as_json, **api.plain(request), certificates=count)
 
 
-def _serial_of(text: str) -> str:
-    """Read a serial number as lists and openssl write it: `1A:2B`, `1a2b`, `0x1a2b`."""
+def _parse_serial(text: str) -> str:
+    """Parse a certificate serial number written as `1A:2B`, `1a2b` or `0x1a2b`."""
     plain = text.strip().lower().replace(":", "").removeprefix("0x")
     if not plain or set(plain) - set("0123456789abcdef"):
-        raise ConfigurationError(f"{text} is no serial number; see 'cfs node list'")
+        raise ConfigurationError(f"{text} is not a serial number; see 'cfs node list'")
     return plain.zfill(len(plain) + len(plain) % 2)
 
 
@@ -225,45 +240,46 @@ def role_of(directory: Path, name: str, role: str) -> str:
     if role:
         roles &= {role}
     if not roles:
-        raise NotFound(f"nobody has that name: {f'{role} {name}'.strip()}; see 'cfs node list'")
+        raise NotFound(f"no such member: {f'{role} {name}'.strip()}; see 'cfs node list'")
     if len(roles) > 1:
-        raise Refused(f"{name} names {' and '.join(sorted(roles))}: say which with --role")
+        raise Refused(f"{name} has the roles {' and '.join(sorted(roles))}: choose with --role")
     return str(roles.pop())
 
 
 @app.command()
 def readmit(
     directory: Directory,
-    name: Annotated[str, typer.Option(help="Who was refused; its log or message names it.")],
-    role: Annotated[str, typer.Option(help="Its role.")],
+    name: Annotated[str, typer.Option(help="Name of the rejected member, from its error message.")],
+    role: Annotated[str, typer.Option(help="Role of the rejected member.")],
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Let a member in of whom the cluster has forgotten whether it was revoked.
+    """Readmit a member whose certificate record has been discarded.
 
-    Only versions of cfs that renewed nobody who had been away for 30 days forget it.
+    Older releases discarded the records of members that were offline for 30 days. The cluster
+    rejects such a member, because it cannot tell whether the member was revoked.
     """
     ask_admin(directory, api.Readmit(name=name, role=role))
-    said = f"{role} {name} may come back: start it, or run its command again"
-    report("readmitted", said, as_json=as_json, name=name, role=role)
+    message = f"{role} {name} is readmitted: start it, or run its command again"
+    report("readmitted", message, as_json=as_json, name=name, role=role)
 
 
 @app.command("recover-admin")
 def recover_admin(
     directory: Annotated[Path, typer.Option("--dir", help="A metadata node's directory.")],
-    admin: Annotated[Path, typer.Option(help="The administrator's directory to make.")],
+    admin: Annotated[Path, typer.Option(help="The administrator's directory to create.")],
     name: Annotated[str, typer.Option(help="Name of the administrator.")] = "admin",
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Make an administrator's directory when all are lost, on the machine of a metadata node.
+    """Create a new administrator's directory after losing all of them.
 
-    The cluster must run. Whoever can read a metadata node's directory has the master key, and with
-    it the cluster: this gives nothing more.
+    Run this on a metadata node's machine while the cluster is up. It grants no new privilege: read
+    access to a metadata node's directory already exposes the master key.
     """
-    made = NodeDirectory(admin)
-    made.require_empty()
+    admin_home = NodeDirectory(admin)
+    admin_home.require_empty()
     home = NodeDirectory(directory)
     if home.membership().role != Role.META:
-        raise Refused(f"{directory} is no metadata node's directory; name one with --dir")
+        raise Refused(f"{directory} is not a metadata node's directory; specify one with --dir")
     key = new_key()
     request = root.RenewCertificate(csr=make_request(key), administrator=name)
     reply = ask_root(directory, "root.renew", request)
@@ -275,36 +291,36 @@ def recover_admin(
         authority=reply.map.authority,
     )  # fmt: skip
     admin.mkdir(mode=0o700, parents=True, exist_ok=True)
-    made.save_map(reply.map)
+    admin_home.save_map(reply.map)
     write_configuration(admin, Configuration(node=NodeSection(name=name, role="admin")))
-    made.write_identity(member, identity)
-    said = f"{admin} is the directory of administrator {name}; try: cfs status --dir {admin}"
-    report("created", said, as_json=as_json, name=name, directory=admin)
+    admin_home.write_identity(member, identity)
+    message = f"{admin} is the directory of administrator {name}; try: cfs status --dir {admin}"
+    report("created", message, as_json=as_json, name=name, directory=admin)
 
 
 def _members(directory: Path) -> list[dict[str, Any]]:
-    """Give who has certificates that are not revoked, nodes first, with the newest of each."""
+    """Return the unrevoked members, nodes first, each with its newest certificate."""
     nodes = {n.node: n for n in ask_admin(directory, api.NodeList()).nodes}
     members: dict[tuple[str, str], dict[str, Any]] = {}
     now = datetime.now(UTC)
-    known = ask_admin(directory, api.CertificateList()).certificates
-    for found in sorted(known, key=lambda c: c.expires_ms):
-        expires = datetime.fromtimestamp(found.expires_ms / 1000, UTC)
-        if found.revoked:
+    certificates = ask_admin(directory, api.CertificateList()).certificates
+    for certificate in sorted(certificates, key=lambda c: c.expires_ms):
+        expires = datetime.fromtimestamp(certificate.expires_ms / 1000, UTC)
+        if certificate.revoked:
             continue
-        away = expires < now
-        node = nodes.get(found.node)
-        before = members.get((found.name, found.role))
-        members[found.name, found.role] = {
-            "name": found.name,
-            "role": found.role,
-            "node": found.node,
-            "state": node.state if node else "away" if away else "",
+        expired = expires < now
+        node = nodes.get(certificate.node)
+        before = members.get((certificate.name, certificate.role))
+        members[certificate.name, certificate.role] = {
+            "name": certificate.name,
+            "role": certificate.role,
+            "node": certificate.node,
+            "state": node.state if node else "away" if expired else "",
             "address": f"{node.host}:{node.port}" if node else "",
             "domain": node.domain if node else "",
-            "certificates": (not away) + (before["certificates"] if before else 0),
+            "certificates": (not expired) + (before["certificates"] if before else 0),
             "expires": expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
-            "serial": found.serial,
+            "serial": certificate.serial,
         }
     return sorted(members.values(), key=lambda m: (not m["node"], m["role"], m["name"]))
 
@@ -321,11 +337,11 @@ def enrol_here(
     disks: tuple[Path, ...],
     log_file: str,
 ) -> str:
-    """Enrol and write the configuration; give the role joined as. Raises ConfigurationError."""
+    """Enrol a directory, write its configuration and return its role."""
     wanted = joining.Joining(
         name=name, host=host, port=port, domain=domain, disks=disks, log_file=log_file
     )
-    found = decode_token(token)
-    if role and role != found.role:
-        raise Refused(f"this token is for the role {found.role}, not {role}")
-    return joining.enrol(found, directory, wanted).role
+    decoded = decode_token(token)
+    if role and role != decoded.role:
+        raise Refused(f"this token is for the role {decoded.role}, not {role}")
+    return joining.enrol(decoded, directory, wanted).role

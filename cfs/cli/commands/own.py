@@ -1,12 +1,12 @@
-"""`cfs node own`: give a node's directory and disks to the user that serves them.
+"""`cfs node own`: transfer a node's directory and disks to its service user.
 
-The systemd units run it before each start, as root: a node that was served by root until now, or
-where root has left files since, goes on as the user `cfs`. Only what root owns changes hands.
+The systemd units run this as root before each start, so that a node that used to run as root, or in
+which root has left files, can run as the user `cfs`. Only files owned by root are changed.
 
-After the first run that user can rewrite `cfs.toml`, so the file alone never decides what is given
-away. A disk is given when root names it: with `--disk`, or in a `cfs.toml` that only root can have
-written. Such a disk gets an extended attribute that only root can set, and later runs enter no
-other disks. `cfs.cli.node_files` keeps links and races from leading anywhere else.
+After the first run the service user can rewrite `cfs.toml`, so that file alone never decides which
+paths change owner. A disk is transferred only when root names it: with `--disk`, or in a `cfs.toml`
+that only root can have written. Such a disk gets an extended attribute that only root can set, and
+later runs enter no other disks. `cfs.cli.node_files` guards against symlinks and races.
 """
 
 from __future__ import annotations
@@ -30,85 +30,92 @@ from cfs.fs.store.ledger import FILE_NAME as LEDGER
 
 USER = "cfs"
 MARK = "trusted.cfs.owner"
-"""On a disk's directory: the uid, in decimal, to which root has given the disk."""
+"""Extended attribute of a disk directory: the decimal uid that root transferred it to."""
 
 
 def own(
     directory: Annotated[Path, typer.Option("--dir", help="The node's directory.")],
-    user: Annotated[str, typer.Option(help="Who serves it.")] = USER,
+    user: Annotated[str, typer.Option(help="The user that the node runs as.")] = USER,
     as_json: Json = False,  # noqa: FBT002
     disk: Annotated[
         list[Path] | None,
         typer.Option(help="A disk that was added after the node's first start; repeatable."),
     ] = None,
 ) -> None:
-    """Give a node's directory and disks to the user that its systemd unit runs as.
+    """Transfer a node's directory and disks to its service user.
 
-    The disks in cfs.toml are given only while that file is still root's, at the first start.
+    The systemd units run this before each start. Disks listed in cfs.toml are only transferred at
+    the first start, while root still owns that file. Run it with --disk after adding a disk.
     """
     try:
-        who = pwd.getpwnam(user)
+        account = pwd.getpwnam(user)
     except KeyError:
         raise Refused(
-            f"there is no user {user}: cfs install-system-files makes it where systemd runs, "
+            f"there is no user {user}: cfs install-system-files creates it where systemd runs, "
             f"useradd --system --no-create-home {user} elsewhere"
         ) from None
     with contextlib.ExitStack() as descriptors:
         if not os.path.lexists(directory / CONFIGURATION):
             configuration_of(directory)  # raises the usual error for a directory without a node
         node = pin(directory, descriptors)
-        _admit(node, who)
+        _admit(node, account)
         named = [pin(path, descriptors) for path in disk or ()]
         if _is_configured_by_root(node):
             # the node's directory comes last, so that an interrupted first run is still the first
-            given = _give_disks([*named, *_first_disks(node, descriptors)], who)
-            given += _give_tree(node, who)
+            changed = _chown_disks([*named, *_first_disks(node, descriptors)], account)
+            changed += _chown_tree(node, account)
         else:
-            given = _give_disks(named, who) + _give_tree(node, who)
-            given += sum(_give_tree(one, who) for one in _marked_disks(node, who, descriptors))
-    said = f"{given} files and directories of root are {user}'s now" if given else ""
-    report("given", said, as_json=as_json, user=user, entries=given)
+            changed = _chown_disks(named, account) + _chown_tree(node, account)
+            changed += sum(
+                _chown_tree(marked, account) for marked in _marked_disks(node, account, descriptors)
+            )
+    message = f"{changed} files and directories of root now belong to {user}" if changed else ""
+    report("given", message, as_json=as_json, user=user, entries=changed)
 
 
 def mark(disk: Pinned, uid: int) -> None:
-    """Record that root has given a disk to a user, where the file system can keep that."""
+    """Record the new owner of a disk in an extended attribute, where supported."""
     with contextlib.suppress(OSError):
         os.setxattr(disk.handle, MARK, b"%d" % uid)
 
 
 def require_safe(place: Pinned, uid: int) -> None:
-    """Raise Refused unless `place` is a directory that root may give to a user.
+    """Raise Refused unless root can safely transfer the directory to a user.
 
-    Whoever can write to a parent can rename another of root's directories to the path. A mount
-    point cannot be renamed.
+    A user with write access to a parent could rename another of root's directories to this path. A
+    mount point cannot be renamed.
     """
     if not stat.S_ISDIR(place.status.st_mode):
         raise Refused(f"{place.path} is not a directory; name the directory of a node or disk")
     mounted = place.parent is not None and place.parent.status.st_dev != place.status.st_dev
     if place.status.st_uid != uid and not place.placed_by_root and not mounted:
         raise Refused(
-            f"{place.path} lies below a directory that other users than root can change; check "
+            f"{place.path} is below a directory that other users can change; check "
             f"that it is the right one, then run 'chown {uid} {typed(place.path)}'"
         )
 
 
-def _admit(place: Pinned, who: pwd.struct_passwd) -> None:
-    """Check a directory that root has named, and let the user pass through its parents."""
-    require_safe(place, who.pw_uid)
-    above = place.parent
-    while above is not None:
-        mode, uid, gid = above.status.st_mode, above.status.st_uid, above.status.st_gid
-        by_group = gid == who.pw_gid and mode & stat.S_IXGRP
-        if not mode & stat.S_IXOTH and uid != who.pw_uid and not by_group:
-            at_home = above.path.parts[:2] in {("/", "root"), ("/", "home")}
-            if at_home or not above.placed_by_root:
-                advice = "keep nodes outside of home directories" if at_home else "open it"
+def _admit(place: Pinned, account: pwd.struct_passwd) -> None:
+    """Validate a directory named by root, and give the user search access to its parents."""
+    require_safe(place, account.pw_uid)
+    ancestor = place.parent
+    while ancestor is not None:
+        mode, uid, gid = ancestor.status.st_mode, ancestor.status.st_uid, ancestor.status.st_gid
+        by_group = gid == account.pw_gid and mode & stat.S_IXGRP
+        if not mode & stat.S_IXOTH and uid != account.pw_uid and not by_group:
+            at_home = ancestor.path.parts[:2] in {("/", "root"), ("/", "home")}
+            if at_home or not ancestor.placed_by_root:
+                advice = (
+                    "keep nodes outside of home directories"
+                    if at_home
+                    else "allow search access (chmod o+x)"
+                )
                 raise Refused(
-                    f"{who.pw_name} cannot reach {place.path}: {above.path} is closed to others; "
+                    f"{account.pw_name} cannot reach {place.path}: {ancestor.path} is private; "
                     f"{advice}"
                 )
-            above.handle.chmod(stat.S_IMODE(mode) | stat.S_IXOTH)
-        above = above.parent
+            ancestor.handle.chmod(stat.S_IMODE(mode) | stat.S_IXOTH)
+        ancestor = ancestor.parent
 
 
 def _is_configured_by_root(node: Pinned) -> bool:
@@ -134,10 +141,10 @@ def _first_disks(node: Pinned, descriptors: contextlib.ExitStack) -> list[Pinned
 
 
 def _marked_disks(
-    node: Pinned, who: pwd.struct_passwd, descriptors: contextlib.ExitStack
+    node: Pinned, account: pwd.struct_passwd, descriptors: contextlib.ExitStack
 ) -> list[Pinned]:
-    """Return the configured disks that root has given before; warn of those that are root's."""
-    with acting_as(who.pw_uid, who.pw_gid):
+    """Return the configured disks that were transferred before; warn of root-owned ones."""
+    with acting_as(account.pw_uid, account.pw_gid):
         configured = configuration_of(node.path).storage.disks
     marked = []
     for name in configured:
@@ -145,47 +152,48 @@ def _marked_disks(
             disk = pin(node.path / name, descriptors)
         except (Refused, OSError, ValueError):
             continue  # the node reports a disk that it cannot use
-        if disk.status.st_uid == who.pw_uid:
+        if disk.status.st_uid == account.pw_uid:
             with contextlib.suppress(OSError):
-                if os.getxattr(disk.handle, MARK) == b"%d" % who.pw_uid:
+                if os.getxattr(disk.handle, MARK) == b"%d" % account.pw_uid:
                     marked.append(disk)
         elif disk.status.st_uid == 0:
             typer.echo(
-                f"! {typed(disk.path)} was not given to {who.pw_name}, because that user can edit "
+                f"! {typed(disk.path)} was not given to {account.pw_name}, who can edit "
                 f"{CONFIGURATION}; if you added this disk, run: cfs node own --dir "
-                f"{typed(node.path)} --disk {typed(disk.path)}", err=True,
-            )  # fmt: skip
+                f"{typed(node.path)} --disk {typed(disk.path)}",
+                err=True,
+            )
     return marked
 
 
-def _give_disks(disks: list[Pinned], who: pwd.struct_passwd) -> int:
+def _chown_disks(disks: list[Pinned], account: pwd.struct_passwd) -> int:
     for disk in disks:
-        _admit(disk, who)
+        _admit(disk, account)
     for disk in disks:
-        mark(disk, who.pw_uid)
-    return sum(_give_tree(disk, who) for disk in disks)
+        mark(disk, account.pw_uid)
+    return sum(_chown_tree(disk, account) for disk in disks)
 
 
-def _give_tree(directory: Pinned, who: pwd.struct_passwd) -> int:
-    """Give away root's files and directories in a tree, the top last; return their number."""
-    given = 0
+def _chown_tree(directory: Pinned, account: pwd.struct_passwd) -> int:
+    """Chown root's files in a tree, the top directory last, and return their number."""
+    changed = 0
     for name in os.listdir(directory.handle):  # noqa: PTH208 names, to open by the descriptor
         with contextlib.ExitStack() as descriptors, contextlib.suppress(FileNotFoundError):
             entry = pin_entry(directory, name, descriptors)
             status = entry.status
-            if stat.S_ISDIR(status.st_mode) and status.st_uid in {0, who.pw_uid}:
-                given += _give_tree(entry, who)
-            elif stat.S_ISREG(status.st_mode) and status.st_uid == 0 and _has_one_name(entry):
-                entry.chown(who.pw_uid, who.pw_gid)
-                given += 1
+            if stat.S_ISDIR(status.st_mode) and status.st_uid in {0, account.pw_uid}:
+                changed += _chown_tree(entry, account)
+            elif stat.S_ISREG(status.st_mode) and status.st_uid == 0 and _has_one_link(entry):
+                entry.chown(account.pw_uid, account.pw_gid)
+                changed += 1
     if os.fstat(directory.descriptor).st_uid == 0:
-        directory.chown(who.pw_uid, who.pw_gid)
-        given += 1
-    return given
+        directory.chown(account.pw_uid, account.pw_gid)
+        changed += 1
+    return changed
 
 
-def _has_one_name(file: Pinned) -> bool:
-    """Tell whether a file lies only here: a link that is removed again also leaves one name."""
+def _has_one_link(file: Pinned) -> bool:
+    """Return whether a file has a single hard link, guarding against a racing unlink."""
     assert file.parent is not None
     again = os.stat(file.path.name, dir_fd=file.parent.descriptor, follow_symlinks=False)
     return (

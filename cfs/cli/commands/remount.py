@@ -1,4 +1,4 @@
-"""`cfs remount`: give a live mount to a new daemon, as after an upgrade; open files stay open.
+"""`cfs remount`: hand a live mount over to a new daemon, keeping files open.
 
 The successor must live where the old daemon did, not in the login session that typed the command:
 systemd ends a session early in a shutdown. A service that reloads by `cfs remount` is therefore
@@ -27,31 +27,34 @@ from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons
 
 PATIENCE_S = 180.0
-"""Everything written is committed before the daemon lets go."""
+"""Timeout of the handover, during which the old daemon commits all dirty data."""
 END_S = 20.0
-"""What the old daemon may take to end once the new one serves."""
+"""How long to wait for the old daemon to exit after the handover."""
 
 
 def remount(
-    mountpoint: Annotated[Path, typer.Argument(help="Where it is mounted.", parser=Path)],
+    mountpoint: Annotated[Path, typer.Argument(help="The mount point.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Replace the daemon of a mount by a new one; programs go on, open files and locks stay.
+    """Restart a mount's daemon without unmounting.
 
-    The new daemon is of the version installed now, and reads the configuration anew. When it cannot
-    take the mount over, the old one goes on. It stays in the systemd unit of the old one.
+    Use this after upgrading CFS or editing cfs.toml. Programs keep running, and keep their open
+    files and locks. If the new daemon cannot take over, the old one continues. The new daemon runs
+    in the same systemd unit.
     """
-    found = daemons(mountpoint)
-    if not found:
+    serving = daemons(mountpoint)
+    if not serving:
         raise Refused(f"no daemon serves {mountpoint}; see 'cfs mount --help'")
-    old = found[0]
+    old = serving[0]
     new = _replace(old)
     deadline = time.monotonic() + END_S
     while processes.alive(old.pid) and time.monotonic() < deadline:
         time.sleep(0.02)
-    said = f"{mountpoint} is served by process {new} now, no longer by {old.pid}"
-    report("remounted", said, as_json=as_json, mountpoint=mountpoint, process=new, before=old.pid)
+    message = f"{mountpoint} is served by process {new} now, no longer by {old.pid}"
+    report(
+        "remounted", message, as_json=as_json, mountpoint=mountpoint, process=new, before=old.pid
+    )
 
 
 def _replace(old: Daemon) -> int:

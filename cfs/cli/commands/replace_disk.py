@@ -1,9 +1,9 @@
-"""`cfs node replace-disk`: a disk of a storage node is lost for good; another may take its place.
+"""`cfs node replace-disk`: declare a storage disk lost, so that a new one can replace it.
 
-Run on the node's own machine, whether the node runs or not. It only notes the operator's word in
-the node's list of disks (`cfs.fs.store.ledger`). A node that runs sees it within seconds, a stopped
-one at its next start: what lies at the path then becomes a disk, and the cluster makes anew what
-the lost one held.
+Runs on the node's machine, whether or not the node is running. It only records the decision in the
+node's disk list (`cfs.fs.store.ledger`). A running node notices within seconds, and a stopped node
+at its next start. The directory at the path then becomes a new disk, and the cluster rebuilds the
+lost data.
 """
 
 from __future__ import annotations
@@ -30,32 +30,37 @@ from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
 
 def replace_disk(
     directory: Annotated[Path, typer.Option("--dir", help="The storage node's directory.")],
-    disk: Annotated[Path, typer.Option(help="Where the lost disk was, as the node names it.")],
+    disk: Annotated[Path, typer.Option(help="The configured path of the lost disk.")],
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Give a storage node's disk up for lost and take what lies in its place as a new one."""
+    """Replace a failed disk of a storage node.
+
+    Mount the new disk at the old path, then run this on the node's machine. The node may keep
+    running. The cluster rebuilds the lost data from the other nodes.
+    """
     with acting_as_owner(directory):
         ports = SystemPorts(directory)
         member = ports.home.membership()
         if member.role != Role.STORAGE:
-            raise Refused(f"{directory} is a {member.role} node; name a storage node's with --dir")
+            raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
         ledger = Ledger(ports.note(FILE_NAME), str(directory))
         owned, lost = _find_lost(ports, ledger, directory, disk)
-    _give_replacement(Path(lost.path), directory.stat())
+    _chown_replacement(Path(lost.path), directory.stat())
     with acting_as_owner(directory):
         ledger.write(
-            msgspec.structs.replace(known, given_up=True) if known is lost else known
-            for known in owned
+            msgspec.structs.replace(entry, given_up=True) if entry is lost else entry
+            for entry in owned
         )
-    following = (
-        f"{member.name} runs and takes it within seconds"
+    next_step = (
+        f"{member.name} is running and will use it within seconds"
         if processes.running(directory) is not None
         else f"next: cfs serve storage --dir {directory}"
     )
     report(
         "given up",
-        f"disk {lost.path} is given up; what lies there becomes a new disk, and the cluster makes "
-        f"anew what the lost one held\n{following}; see 'cfs status' and 'cfs admin jobs'",
+        (f"disk {lost.path} is marked as lost; that path becomes a new disk, and the "
+        f"cluster rebuilds the lost data\n{next_step}; see 'cfs status' and 'cfs admin "
+        "jobs'"),
         as_json=as_json, name=member.name, disk=lost.path, disk_id=lost.disk_id,
     )  # fmt: skip
 
@@ -67,7 +72,7 @@ def _find_lost(
     member = ports.home.membership()
     configured = [place.path for place in ports.disks()]
 
-    def there(path: str) -> str:
+    def id_at(path: str) -> str:
         try:
             return disk_at(path, member.cluster_id, member.node_id)
         except PermissionError:
@@ -75,22 +80,22 @@ def _find_lost(
 
     owned = ledger.read()
     if owned is None:
-        owned = tuple(OwnedDisk(disk_id=there(path), path=path) for path in configured)
-    meant = {str(disk.absolute()), str((directory / disk).absolute())}
-    lost = next((known for known in owned if known.path in meant), None)
+        owned = tuple(OwnedDisk(disk_id=id_at(path), path=path) for path in configured)
+    candidates = {str(disk.absolute()), str((directory / disk).absolute())}
+    lost = next((entry for entry in owned if entry.path in candidates), None)
     if lost is None:
-        named = ", ".join(sorted({known.path for known in owned}))
+        named = ", ".join(sorted({entry.path for entry in owned}))
         raise NotFound(f"{member.name} has no disk {disk}; it has {named or 'none'}")
-    if lost.disk_id and lost.path in configured and there(lost.path) == lost.disk_id:
+    if lost.disk_id and lost.path in configured and id_at(lost.path) == lost.disk_id:
         raise Refused(
-            f"disk {lost.path} (id {lost.disk_id}) is there: to take it out of use, drain the node "
-            "(cfs admin node drain) or unmount the disk first"
+            f"disk {lost.path} (id {lost.disk_id}) is still present: to retire it, "
+            "drain the node (cfs admin node drain) or unmount the disk first"
         )
     return owned, lost
 
 
-def _give_replacement(path: Path, node: os.stat_result) -> None:
-    """Give the top of a new file system, which is root's, to the node's user. Raises Refused."""
+def _chown_replacement(path: Path, node: os.stat_result) -> None:
+    """Chown the root directory of a replacement disk to the node's user. Raises Refused."""
     if os.geteuid() != 0 or node.st_uid == 0 or not path.is_dir():
         return
     with contextlib.ExitStack() as descriptors:
@@ -101,13 +106,13 @@ def _give_replacement(path: Path, node: os.stat_result) -> None:
 
 
 def disk_at(path: str, cluster_id: bytes, node_id: int) -> str:
-    """Give the id of the disk at a path; empty: there is none. Raises Refused (another's)."""
+    """Return the id of the disk at a path, or "". Raises Refused for a foreign or busy disk."""
     try:
         directory = RealDirectory(path, make=False)
     except FileNotFoundError:
         return ""
     except Refused:
-        raise Refused(f"disk {path} is there and in use: it cannot be given up") from None
+        raise Refused(f"disk {path} is present and in use: it cannot be replaced") from None
     try:
         return look_at(directory, name=path, cluster_id=cluster_id, node_id=node_id)
     finally:

@@ -67,104 +67,116 @@ from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
-LEAP = 1 << 20
-"""How far numbers go on beyond the backup's: more than a cluster gives between two backups."""
-NODES_LEAP = 1000
+COUNTER_SKIP = 1 << 20
+"""How far counters skip ahead in a restore: more than is allocated between two backups."""
+ID_SKIP = 1000
 _MASK = (1 << 128) - 1
 
 
 def restore(
-    source: Annotated[str, typer.Argument(help="Where the backups are: as for cfs admin backup.")],
+    source: Annotated[str, typer.Argument(help="The backup directory or s3://BUCKET/PREFIX.")],
     directory: Annotated[Path, typer.Option("--dir", help="The new metadata node's directory.")],
     key: Annotated[
-        Path | None, typer.Option("--master-key", help="Else SOURCE/master.key, if it is there.")
+        Path | None,
+        typer.Option("--master-key", help="Master key file. Default: the key saved in SOURCE."),
     ] = None,
-    name: Annotated[str, typer.Option("--backup", help="Which one; else the newest.")] = "",
-    node: Annotated[str, typer.Option(help="Whose place to take; else the first's.")] = "",
-    log_file: Annotated[str, typer.Option(help="Log file; empty: standard error.")] = "",
+    name: Annotated[str, typer.Option("--backup", help="Backup name. Default: the newest.")] = "",
+    node: Annotated[str, typer.Option(help="Metadata node to replace. Default: the first.")] = "",
+    log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Make a metadata node of a backup, after all of them were lost."""
+    """Restore the metadata from a backup after losing all metadata nodes.
+
+    Creates one metadata node with the name and address of a lost one. It needs the master key, and
+    the storage nodes must still have the file data. Changes since the backup are lost.
+    """
     home = NodeDirectory(directory)
     home.require_empty()
     parts = [directory / "state", directory / "wal"]
     if any(part.exists() for part in parts):
-        raise Refused(f"{directory} has what an interrupted restore left: empty it first")
-    _check_apart(directory)
-    place = open_place(source, endpoint, region, credentials)
-    say_proxy(place)
-    manifest = read_manifest(place, name)
-    state = root_state(place, manifest)
-    master = key.read_bytes() if key is not None else key_of(place, state)
+        raise Refused(f"{directory} contains files from an interrupted restore: empty it first")
+    _require_local_disk(directory)
+    objects = open_place(source, endpoint, region, credentials)
+    say_proxy(objects)
+    manifest = read_manifest(objects, name)
+    state = root_state(objects, manifest)
+    master = key.read_bytes() if key is not None else key_of(objects, state)
     if master is None:
-        raise NotFound(f"the master key is not in {source}: give it by --master-key FILE")
+        raise NotFound(f"the master key is not in {source}: specify it with --master-key FILE")
     if len(master) != MASTER_KEY_BYTES:
-        raise Refused(f"{key} is no master key; shares are put together by 'cfs key combine'")
-    chosen = _chosen(state, node)
-    identity = _identity(state, master, chosen)
-    _rewrite(state, chosen, identity)
-    config = Config(voters=(chosen.node_id,))
+        raise Refused(f"{key} is not a master key; combine shares first with 'cfs key combine'")
+    replaced = _node_to_replace(state, node)
+    identity = _issue_identity(state, master, replaced)
+    _rewrite_root(state, replaced, identity)
+    config = Config(voters=(replaced.node_id,))
     store = LmdbStore(directory / "state")
     log = Wal(RealDirectory(directory / "wal"))
     total = sum(group["records"] for group in manifest["groups"].values())
-    whole = False
+    complete = False
     try:
         with Meter("restore", unit="records", total=total, as_json=as_json) as meter:
             for number, group in sorted(manifest["groups"].items(), key=lambda g: int(g[0])):
-                pages = _counted(read_records(place, group["pieces"]), meter, f"group {number}")
-                _group(store, log, int(number), pages, group, config, state)
-        whole = True
+                pages = _counted(read_records(objects, group["pieces"]), meter, f"group {number}")
+                _restore_group(store, log, int(number), pages, group, config, state)
+        complete = True
     finally:
         log.close()
         store.close()
-        for part in () if whole else parts:  # half of the metadata is of use to nobody
+        for part in () if complete else parts:  # partial metadata is useless
             shutil.rmtree(part, ignore_errors=True)
-    _keep(home, state, chosen, identity, master)
+    _write_node_directory(home, state, replaced, identity, master)
     write_configuration(
         directory,
         Configuration(
-            node=NodeSection(name=chosen.name, role="meta", host=chosen.host, port=chosen.port,
-                             domain=chosen.domain),
+            node=NodeSection(
+                name=replaced.name,
+                role="meta",
+                host=replaced.host,
+                port=replaced.port,
+                domain=replaced.domain,
+            ),
             log=LogSection(file=log_file),
         ),
-    )  # fmt: skip
+    )
     age_min = (time.time() - manifest["made_ms"] / 1000) / 60
     report(
         "restored",
-        f"{chosen.name} is restored as of {age_min:.0f} minutes ago; what was changed since is "
+        f"{replaced.name} is restored as of {age_min:.0f} minutes ago; later changes are "
         "missing, and files whose data was deleted since cannot be read\n"
-        "start all storage nodes: a job finds again what has moved since (cfs admin jobs)\n"
+        "start all storage nodes: a job locates the data that has moved since (cfs admin jobs)\n"
         f"next: cfs serve meta --dir {directory}; join other metadata nodes; mount again;\n"
-        "      cfs admin fsck and cfs admin scrub --deep say what is missing",
-        as_json=as_json, name=chosen.name, directory=directory, made_ms=manifest["made_ms"],
+        "      cfs admin fsck and cfs admin scrub --deep report missing data",
+        as_json=as_json, name=replaced.name, directory=directory, made_ms=manifest["made_ms"],
     )  # fmt: skip
 
 
-def _check_apart(directory: Path) -> None:
-    """Raise Refused for a directory on a mount: its metadata would lie in what it describes."""
+def _require_local_disk(directory: Path) -> None:
+    """Raise Refused if the new metadata node's directory is itself on a CFS mount."""
     try:
         mount = place_of(directory).root
     except Refused:
-        return  # it is on none
-    raise Refused(
-        f"{directory} lies on {mount}, a mount of CFS: a metadata node needs a disk of its machine"
-    )
+        return  # not on a CFS mount
+    raise Refused(f"{directory} is on {mount}, a mount of CFS: a metadata node needs a local disk")
 
 
 def recover_meta(
     directory: Annotated[Path, typer.Option("--dir", help="The surviving node's directory.")],
-    confirmed: Annotated[  # noqa: FBT002 - an option
-        bool, typer.Option("--accept-loss", help="Yes: what only the lost nodes had is given up.")
+    confirmed: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--accept-loss", help="Accept losing the changes that only the lost nodes had."
+        ),
     ] = False,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Make a surviving metadata node, stopped, the only voter of its groups.
+    """Recover from a lost quorum, using one surviving metadata node.
 
-    For when a majority is lost for good, and only then: what they acknowledged and this node does
-    not have is lost.
+    Use this only if a majority of the metadata nodes is permanently lost. Stop the survivor first.
+    It becomes the only voter of its Raft groups, and acknowledged changes that had not reached it
+    are lost.
     """
     with acting_as_owner(directory):
         _recover(directory, confirmed=confirmed, as_json=as_json)
@@ -174,7 +186,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
     home = NodeDirectory(directory)
     member = home.membership()
     if processes.running(directory) is not None:
-        raise Refused(f"{member.name} runs: stop it first")
+        raise Refused(f"{member.name} is running: stop it first")
     log = Wal(RealDirectory(directory / "wal"))
     store = LmdbStore(directory / "state")
     try:
@@ -184,12 +196,13 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
         for number, replayed in sorted(log.replayed.items()):
             last = replayed.entries[-1].index if replayed.entries else replayed.snapshot.index
             term = replayed.state.term
-            said = f"  group {number}: up to entry {last} of term {term}"
-            report("found", said, as_json=as_json, group=number, last=last, term=term)
+            message = f"  group {number}: up to entry {last} of term {term}"
+            report("found", message, as_json=as_json, group=number, last=last, term=term)
         if not confirmed:
             raise Refused(
-                "nothing was changed. What other nodes acknowledged beyond these entries will be "
-                "missing; run again with --accept-loss if they are lost for good"
+                "nothing was changed. Changes acknowledged after these entries will be "
+                "lost; run again with --accept-loss if the other nodes are permanently "
+                "gone"
             )
         _only_voter(log, store, state, member.node_id)
     finally:
@@ -198,7 +211,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
     report(
         "recovered",
         f"{member.name} is the only voter of its groups\nnext: cfs serve meta --dir {directory}; "
-        "the lost nodes are forgotten and shut out, join new ones; then cfs admin fsck",
+        "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck",
         as_json=as_json, name=member.name, groups=len(log.replayed),
     )  # fmt: skip
 
@@ -222,49 +235,49 @@ def _only_voter(log: Wal, store: LmdbStore, state: State, node_id: int) -> None:
         if held is not None:
             kept = msgspec.structs.replace(held.record(), config=config)
             if number == ROOT_GROUP:
-                kept = _alone(held, kept, node_id, writes)
+                kept = _remove_other_nodes(held, kept, node_id, writes)
             writes.append((meta_key(number), encode_group(kept)))
     store.write(writes, sync=True)
 
 
-def _alone(
-    held: GroupState, kept: GroupRecord, node_id: int, writes: list[tuple[bytes, bytes | None]]
+def _remove_other_nodes(
+    group: GroupState, record: GroupRecord, node_id: int, writes: list[tuple[bytes, bytes | None]]
 ) -> GroupRecord:
-    """Have the root group know this metadata node only; give its record with the new digest."""
-    before = dict(held.scan(b"\0", b"\xff"))
+    """Remove the other metadata nodes from the root state; return the updated group record."""
+    before = dict(group.scan(b"\0", b"\xff"))
     after = MemoryStore()
     after.write(before.items(), sync=False)
-    known = records.get(after, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
-    if known is None:
-        return kept  # nothing of the root group was flushed yet: its log says it all
-    _rewrite(after, known.node, None)
-    total = int.from_bytes(kept.digest, "little")
+    node_record = records.get(after, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
+    if node_record is None:
+        return record  # the root group has not been flushed yet, so its log holds everything
+    _rewrite_root(after, node_record.node, None)
+    total = int.from_bytes(record.digest, "little")
     for key in [k for k in before if after.get(k) is None]:
         total -= record_hash(key, before[key])
-        writes.append((pack_slot(held.slot) + key, None))
+        writes.append((pack_slot(group.slot) + key, None))
     for key, value in after.scan(b"\0", b"\xff"):
         old = before.get(key)
         if old != value:
             total += record_hash(key, value) - (0 if old is None else record_hash(key, old))
-            writes.append((pack_slot(held.slot) + key, value))
-    return msgspec.structs.replace(kept, digest=(total & _MASK).to_bytes(16, "little"))
+            writes.append((pack_slot(group.slot) + key, value))
+    return msgspec.structs.replace(record, digest=(total & _MASK).to_bytes(16, "little"))
 
 
-def _counted(pages: Iterator[Records], meter: Meter, what: str) -> Iterator[Records]:
+def _counted(pages: Iterator[Records], meter: Meter, label: str) -> Iterator[Records]:
     for page in pages:
         yield page
-        meter.advance(len(page), what)
+        meter.advance(len(page), label)
 
 
-def _chosen(state: MemoryStore, name: str) -> Node:
+def _node_to_replace(state: MemoryStore, name: str) -> Node:
     nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
     metas = [n for n in nodes if n.role == Role.META and (n.name == name if name else True)]
     if not metas:
-        raise NotFound(f"the backup knows no metadata node {name}")
+        raise NotFound(f"the backup has no metadata node {name}")
     return metas[0]
 
 
-def _identity(state: MemoryStore, master: bytes, node: Node) -> Identity:
+def _issue_identity(state: MemoryStore, master: bytes, node: Node) -> Identity:
     authority = Vault(master, SystemEntropy()).authority(state)
     key = new_key()
     certificate = authority.issue(
@@ -273,12 +286,12 @@ def _identity(state: MemoryStore, master: bytes, node: Node) -> Identity:
     return Identity(key, certificate, authority.bundle)
 
 
-def _rewrite(state: MemoryStore, chosen: Node, identity: Identity | None) -> None:
-    """Have the root group know one metadata node, and numbers beyond those it had."""
+def _rewrite_root(state: MemoryStore, replaced: Node, identity: Identity | None) -> None:
+    """Rewrite the root state to have a single metadata node, and advance its counters."""
     subject = None if identity is None else identity.subject
     for record in records.get_all(state, NodeRecord, records.NODE_PREFIX):
         node = record.node
-        if node.node_id == chosen.node_id:
+        if node.node_id == replaced.node_id:
             serial = node.serial if subject is None else subject.serial
             node = msgspec.structs.replace(node, state=NodeState.IN, serial=serial)
         elif node.role == Role.META:
@@ -286,42 +299,42 @@ def _rewrite(state: MemoryStore, chosen: Node, identity: Identity | None) -> Non
             continue
         resting = record.resting if node.role != Role.META else node.state
         records.put_node(state, msgspec.structs.replace(record, node=node, resting=resting))
-    kept = chosen.serial if subject is None else subject.serial
+    kept = replaced.serial if subject is None else subject.serial
     for certificate in records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX):
         if certificate.role == Role.META and certificate.serial != kept:
             revoked = msgspec.structs.replace(certificate, revoked=True)
             records.put_certificate(state, revoked)
     for group in records.get_all(state, ShardPlacement, records.GROUP_PREFIX):
-        records.put_group(state, ShardPlacement(group=group.group, voters=(chosen.node_id,)))
+        records.put_group(state, ShardPlacement(group=group.group, voters=(replaced.node_id,)))
     cluster = records.get(state, records.ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     if subject is not None:
         records.put_certificate(
             state,
             CertificateRecord(
-                serial=subject.serial, role=Role.META.value, name=chosen.name,
-                node_id=chosen.node_id, expires_ms=subject.not_after_s * 1000,
+                serial=subject.serial, role=Role.META.value, name=replaced.name,
+                node_id=replaced.node_id, expires_ms=subject.not_after_s * 1000,
                 authority=cluster.authority,
             ),
         )  # fmt: skip
     counters = records.get_counters(state)
-    epoch = counters.epoch + LEAP
+    epoch = counters.epoch + COUNTER_SKIP
     records.put_counters(
         state,
         msgspec.structs.replace(
             counters,
             epoch=epoch,
             placement_epoch=epoch,
-            next_node=counters.next_node + NODES_LEAP,
-            next_session=counters.next_session + LEAP,
-            next_round=counters.next_round + LEAP,
-            next_job=counters.next_job + NODES_LEAP,
+            next_node=counters.next_node + ID_SKIP,
+            next_session=counters.next_session + COUNTER_SKIP,
+            next_round=counters.next_round + COUNTER_SKIP,
+            next_job=counters.next_job + ID_SKIP,
         ),
     )
     relinker.begin(state, int(time.time() * 1000))
 
 
-def _group(
+def _restore_group(
     store: LmdbStore, log: Wal, number: int, pages: Iterator[Records], group: dict[str, Any],
     config: Config, root_state: MemoryStore,
 ) -> None:  # fmt: skip
@@ -330,9 +343,9 @@ def _group(
     for page in pages:
         arrived += sum(record_hash(key, value) for key, value in page)
         kept = page if number else []
-        total += _write(store, prefix, [(k, _leapt(k, v)) for k, v in kept])
+        total += _write(store, prefix, [(k, _advance_counters(k, v)) for k, v in kept])
     if (arrived & _MASK).to_bytes(16, "little").hex() != group["digest"]:
-        raise Corrupt(f"group {number}: the pieces do not give the digest of the backup")
+        raise Corrupt(f"group {number}: the pieces do not match the digest of the backup")
     if not number:
         total = _write(store, prefix, list(root_state.scan(b"\0", b"\xff")))
     digest = (total & _MASK).to_bytes(16, "little")
@@ -349,29 +362,29 @@ def _write(store: LmdbStore, prefix: bytes, page: list[tuple[bytes, bytes]]) -> 
     return sum(record_hash(key, value) for key, value in page)
 
 
-def _leapt(key: bytes, value: bytes) -> bytes:
-    """Have a shard give inode numbers and stamps beyond those of the backup."""
+def _advance_counters(key: bytes, value: bytes) -> bytes:
+    """Advance the inode counter and clock in a shard's state record; keep other records."""
     if key != keys.STATE:
         return value
     state = STATE.decode(value)
-    state.serial += LEAP
+    state.serial += COUNTER_SKIP
     state.hlc = max(state.hlc, time.time_ns())
     return STATE.encode(state, since_of(value))
 
 
-def _keep(
-    home: NodeDirectory, state: MemoryStore, chosen: Node, identity: Identity, master: bytes
+def _write_node_directory(
+    home: NodeDirectory, state: MemoryStore, replaced: Node, identity: Identity, master: bytes
 ) -> None:
-    known = read_map(state)
+    cluster_map = read_map(state)
     cluster = records.get(state, records.ClusterRecord, records.CLUSTER_KEY)
-    assert known is not None
+    assert cluster_map is not None
     assert cluster is not None
     home.write_master_key(master)
-    # mounts from before are let in no more: they may seal with keys that came after the backup
+    # A new session key rejects earlier mounts, which may encrypt with keys newer than the backup.
     home.write_session_key(SystemEntropy().random_bytes(32))
-    home.save_map(known)
+    home.save_map(cluster_map)
     member = Membership(
-        node_id=chosen.node_id, name=chosen.name, role=Role.META, cluster_id=cluster.cluster_id,
-        host=chosen.host, port=chosen.port, domain=chosen.domain,
+        node_id=replaced.node_id, name=replaced.name, role=Role.META, cluster_id=cluster.cluster_id,
+        host=replaced.host, port=replaced.port, domain=replaced.domain,
     )  # fmt: skip
     home.write_identity(member, identity)

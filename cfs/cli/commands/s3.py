@@ -24,16 +24,20 @@ from cfs.core.api.s3 import READ, WRITE
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.s3_identity import identity_of
 
-app = typer.Typer(help="Access keys and buckets of the S3 gateways.", no_args_is_help=True)
-keys = typer.Typer(help="Access keys: who may use the file system by S3.", no_args_is_help=True)
+app = typer.Typer(help="Manage S3 access keys and buckets.", no_args_is_help=True)
+keys = typer.Typer(help="Create, list and remove S3 access keys.", no_args_is_help=True)
 app.add_typer(keys, name="key")
 app.add_typer(s3_bucket.app, name="bucket")
 
 
 @app.command("ca")
 def show_authority(directory: Administrator = ADMIN) -> None:
-    """Print whom programs must trust to speak with `cfs serve gateway --https`, as PEM."""
-    ask_root(directory, "root.map", GetMap(have_epoch=0))  # who comes with an old one gets the new
+    """Print the cluster's CA certificates in PEM format.
+
+    S3 clients must trust them to connect to `cfs serve gateway --https`.
+    """
+    # connecting refreshes an outdated CA bundle
+    ask_root(directory, "root.map", GetMap(have_epoch=0))
     typer.echo(NodeDirectory(directory).identity().ca_bundle.decode(), nl=False)
 
 
@@ -53,49 +57,50 @@ def defaults(
     bucket's ownership controls enable them. Existing files keep their permissions.
     """
     request = admin.S3DefaultsShow() if private is None else admin.S3DefaultsSet(private=private)
-    found = ask_admin(directory, request).private
+    is_private = ask_admin(directory, request).private
     if private is not None:
         wait_for_gateways()
-    message = "private to their owner" if found else "shared: every user can read them"
+    message = "private to their owner" if is_private else "shared: every user can read them"
     outcome = "shown" if private is None else "set"
-    report(outcome, f"new buckets are {message}", as_json=as_json, private=found)
+    report(outcome, f"new buckets are {message}", as_json=as_json, private=is_private)
 
 
 @keys.command("create")
 def create_key(
     user: Annotated[
-        str, typer.Option("--user", help="A user, by name or number: the key acts as him.")
+        str, typer.Option("--user", help="User name or uid that the key acts as. Default: you.")
     ] = "",
     group: Annotated[
-        str, typer.Option("--group", help="The group of new files; usual: the user's own.")
+        str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
     ] = "",
     read: Annotated[
-        list[str] | None, typer.Option("--read", help="Only this bucket, to read; repeatable.")
+        list[str] | None, typer.Option("--read", help="Allow reading this bucket. Repeatable.")
     ] = None,
     write: Annotated[
         list[str] | None,
-        typer.Option("--write", help="Only this bucket, to read and write; repeatable."),
+        typer.Option("--write", help="Allow reading and writing this bucket. Repeatable."),
     ] = None,
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Make an access key; its secret is shown once.
+    """Create an S3 access key.
 
-    Files are read and written as by its user on a mount. Without --read and --write it opens every
-    bucket that the user may enter.
+    The secret is shown only once. Requests have the same file permissions as the key's user has on
+    a mount. --read and --write restrict the key to the listed buckets; without them it can use
+    every bucket that the user can access.
     """
-    made = new_key(directory, user, group, read or [], write or [])
+    created = new_key(directory, user, group, read or [], write or [])
     if as_json:
-        typer.echo(json.dumps(admin.plain(made), indent=2))
+        typer.echo(json.dumps(admin.plain(created), indent=2))
         return
-    typer.echo(f"access key  {made.access}\nsecret key  {made.secret}")
+    typer.echo(f"access key  {created.access}\nsecret key  {created.secret}")
 
 
 def new_key(
     directory: Path, user: str = "", group: str = "", read: list[str] | None = None,
     write: list[str] | None = None,
 ) -> admin.S3Secret:  # fmt: skip
-    """Make a key for a user of this machine, or whoever types."""
+    """Create an S3 access key for a local user, by default the caller."""
     identity = identity_of(user, group)
     grants = dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
     return ask_admin(directory, admin.S3KeyCreate(**identity, grants=grants))
@@ -104,20 +109,20 @@ def new_key(
 @keys.command("list")
 def list_keys(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """List access keys, without their secrets."""
-    found = ask_admin(directory, admin.S3KeyList()).keys
+    rows = ask_admin(directory, admin.S3KeyList()).keys
     if as_json:
-        known = map(admin.plain, found)
-        typer.echo(json.dumps([{k: v for k, v in f.items() if k != "secret"} for f in known]))
+        plain = map(admin.plain, rows)
+        typer.echo(json.dumps([{k: v for k, v in f.items() if k != "secret"} for f in plain]))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("access key", "user", "buckets", "made"):
+    for column in ("access key", "user", "buckets", "created"):
         table.add_column(column, no_wrap=column != "buckets")
-    for key in found:
-        grants = ", ".join(f"{name} ({may})" for name, may in key.grants.items())
-        made = datetime.fromtimestamp(key.created_ms / 1000, UTC)
+    for key in rows:
+        grants = ", ".join(f"{name} ({permission})" for name, permission in key.grants.items())
+        created = datetime.fromtimestamp(key.created_ms / 1000, UTC)
         table.add_row(
-            key.access, one_line(key.user), grants or "as the user may",
-            f"{made:%Y-%m-%d %H:%M}",
+            key.access, one_line(key.user), grants or "all that the user can access",
+            f"{created:%Y-%m-%d %H:%M}",
         )  # fmt: skip
     Console(width=WIDTH).print(table)
 
@@ -128,8 +133,8 @@ def remove_key(
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Remove an access key; it returns when gateways refuse the key."""
+    """Revoke an access key, and wait until the gateways reject it."""
     ask_admin(directory, admin.S3KeyRemove(access=access))
     wait_for_gateways()
-    said = f"{one_line(access)} is removed; no gateway takes it any more"
-    report("removed", said, as_json=as_json, access=access)
+    message = f"{one_line(access)} is removed; gateways no longer accept it"
+    report("removed", message, as_json=as_json, access=access)

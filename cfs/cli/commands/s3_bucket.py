@@ -1,4 +1,4 @@
-"""`cfs s3 bucket`: buckets that are more than a directory in the root of the file system."""
+"""`cfs s3 bucket`: create buckets for users, map them to directories and publish them."""
 
 from __future__ import annotations
 
@@ -27,33 +27,34 @@ from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.s3_identity import Identity, identity_of
 
 app = typer.Typer(
-    help="Buckets for users who cannot make them, elsewhere than in the root, or for everybody.",
+    help="Create buckets, map them to directories, or make them public.",
     no_args_is_help=True,
 )
-Name = Annotated[str, typer.Argument(help="The bucket.")]
+Name = Annotated[str, typer.Argument(help="The bucket name.")]
 
 
 @app.command()
 def create(
     name: Name,
-    user: Annotated[str, typer.Option("--user", help="Whose it is, by name or number.")] = "",
-    group: Annotated[str, typer.Option("--group", help="Its group; usual: the user's own.")] = "",
+    user: Annotated[str, typer.Option("--user", help="Owner's name or uid. Default: you.")] = "",
+    group: Annotated[str, typer.Option("--group", help="Group. Default: the owner's group.")] = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Make a bucket, the directory NAME in the root of the file system, for a user.
+    """Create a bucket for a user.
 
-    The bucket is private if `cfs s3 defaults` says so.
+    Use this for users who cannot create directories in the CFS root. The bucket is the directory
+    /NAME, and `cfs s3 defaults` determines whether it is private.
     """
     owner = identity_of(user, group)
-    run_once(partial(_make, private=_is_private(directory)), directory, name, owner)
-    said = f"bucket {one_line(name)} belongs to {one_line(owner['user'])}"
-    report("created", said, as_json=as_json, name=name, **owner)
+    run_once(partial(_create_directory, private=_is_private(directory)), directory, name, owner)
+    message = f"bucket {one_line(name)} belongs to {one_line(owner['user'])}"
+    report("created", message, as_json=as_json, name=name, **owner)
 
 
-async def _make(directory: Path, name: str, owner: Identity, *, private: bool) -> None:
-    from cfs.fs.gateway.s3.auth import grants  # noqa: PLC0415 - likewise
-    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - a whole client
+async def _create_directory(directory: Path, name: str, owner: Identity, *, private: bool) -> None:
+    from cfs.fs.gateway.s3.auth import grants  # noqa: PLC0415 - slow import
+    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
 
     mode = 0o700 if private else 0o755
     async with open_files(directory) as files:
@@ -65,22 +66,22 @@ async def _make(directory: Path, name: str, owner: Identity, *, private: bool) -
             if error.errno != errno.EEXIST:
                 raise
             raise Refused(
-                f"{name} is there already; chown(1) on a mount changes whose it is"
+                f"{name} already exists; to change its owner, use chown on a mount"
             ) from None
         if private:
             await grants.apply(files, attr, grants.PRIVATE, None)
 
 
 def _is_private(directory: Path) -> bool:
-    """Read the cluster's default as gateways do, which a leader of any release answers."""
+    """Return whether new buckets are private, using a call that every release supports."""
     access = ask_root(directory, "root.keys", GetVolumeKeys(access=True)).access
     return access is not None and bool(access.private)
 
 
 async def _publish(directory: Path, bucket: admin.S3BucketRow, others: list[str]) -> None:
-    """Tie a public bucket to its present directory, or to the first one if it has none yet."""
-    from cfs.fs.gateway.s3.auth import publication  # noqa: PLC0415 - likewise
-    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - a whole client
+    """Bind a public bucket to its current directory, or to the first one created later."""
+    from cfs.fs.gateway.s3.auth import publication  # noqa: PLC0415 - slow import
+    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
 
     async with open_files(directory) as files:
         try:
@@ -98,56 +99,61 @@ async def _publish(directory: Path, bucket: admin.S3BucketRow, others: list[str]
 def set_bucket(
     name: Name,
     path: Annotated[
-        Path | None, typer.Option("--path", help="A directory on a mount: this is the bucket.")
+        Path | None,
+        typer.Option("--path", help="The directory on a mount to serve as this bucket."),
     ] = None,
     public: Annotated[
         bool | None,
-        typer.Option("--public/--private", help="Whether anybody may read, without a key."),
+        typer.Option("--public/--private", help="Allow or forbid anonymous reads."),
     ] = None,
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Say which directory a bucket is, or let everybody read it; the rest stays as it is.
+    """Map a bucket to a directory, or make it public or private.
 
-    --public opens the listing and the current objects, except files and directories that were
-    closed on a mount. It ends when the bucket's directory is removed.
+    Settings that you omit are unchanged. --public allows anonymous listing and reading of the
+    current objects, except files and directories whose permissions were restricted on a mount.
+    Public access ends with --private, or when the bucket's directory is removed.
     """
     if path is None and public is None:
         raise ConfigurationError("nothing to change: give --path, --public or --private")
     inside = None if path is None else place_of(path).inside
     ask_admin(directory, admin.S3BucketSet(name=name, path=inside, public=public))
     wait_for_gateways()
-    known = ask_admin(directory, admin.S3BucketList()).buckets
-    shown = next(bucket for bucket in known if bucket.name == name)
-    if shown.public:
-        others = [bucket.name for bucket in known if bucket.public and bucket.name != name]
-        run_once(_publish, directory, shown, others)
-    said = f"bucket {one_line(name)} is {_where(shown)}, for {_readers(shown)}"
-    report("set", said, as_json=as_json, **admin.plain(shown))
+    buckets = ask_admin(directory, admin.S3BucketList()).buckets
+    updated = next(bucket for bucket in buckets if bucket.name == name)
+    if updated.public:
+        others = [bucket.name for bucket in buckets if bucket.public and bucket.name != name]
+        run_once(_publish, directory, updated, others)
+    message = f"bucket {one_line(name)} is {_where(updated)}, access: {_readers(updated)}"
+    report("set", message, as_json=as_json, **admin.plain(updated))
 
 
 @app.command("list")
 def list_buckets(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """List buckets with settings; others are the directories in the root."""
-    found = ask_admin(directory, admin.S3BucketList()).buckets
+    """List the buckets that have settings.
+
+    Other directories in the CFS root are buckets too, but are not listed here.
+    """
+    buckets = ask_admin(directory, admin.S3BucketList()).buckets
     if as_json:
-        typer.echo(json.dumps([admin.plain(bucket) for bucket in found], indent=2))
+        typer.echo(json.dumps([admin.plain(bucket) for bucket in buckets], indent=2))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("bucket", "directory", "for"):
+    for column in ("bucket", "directory", "access"):
         table.add_column(column, overflow="fold")
-    for bucket in found:
+    for bucket in buckets:
         table.add_row(bucket.name, _where(bucket), _readers(bucket))
     Console(width=WIDTH).print(table)
 
 
 @app.command()
 def remove(name: Name, directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Forget a bucket's settings; its directory and files stay."""
+    """Remove a bucket's settings, keeping its directory and files."""
     ask_admin(directory, admin.S3BucketRemove(name=name))
     wait_for_gateways()
-    said = f"the settings of bucket {one_line(name)} are gone, its files are where they were"
-    report("removed", said, as_json=as_json, name=name)
+    message = f"removed the settings of bucket {one_line(name)}; its files are unchanged"
+    report("removed", message, as_json=as_json, name=name)
 
 
 def _where(bucket: admin.S3BucketRow) -> str:
@@ -155,4 +161,4 @@ def _where(bucket: admin.S3BucketRow) -> str:
 
 
 def _readers(bucket: admin.S3BucketRow) -> str:
-    return "everybody to read" if bucket.public else "keys only"
+    return "public read" if bucket.public else "keys only"

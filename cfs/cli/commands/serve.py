@@ -1,4 +1,4 @@
-"""`cfs serve ROLE`: run a node in the foreground until SIGTERM. It imports its own role only."""
+"""`cfs serve ROLE`: run a node in the foreground until SIGTERM, importing only that role."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from cfs.fs.node.meta_node import MetaNode
     from cfs.fs.node.storage_node import StorageNode
 
-app = typer.Typer(help="Run a node in the foreground.", no_args_is_help=True)
+app = typer.Typer(help="Run a node or S3 gateway in the foreground.", no_args_is_help=True)
 
 Directory = Annotated[Path, typer.Option("--dir", help="The node's directory.")]
 
 
 @app.command()
 def meta(directory: Directory, metrics: Metrics = "") -> None:
-    """Serve as a metadata node."""
+    """Run a metadata node."""
     _require(directory, "meta")
     kind: type[MetaNode] = importlib.import_module("cfs.fs.node.meta_node").MetaNode
     served: list[MetaNode] = []
@@ -49,13 +49,13 @@ def meta(directory: Directory, metrics: Metrics = "") -> None:
         for node in served:
             await node.office.hand_over()
 
-    with _told_plainly(directory):
+    with _without_traceback(directory):
         run_until_signal(directory, run, name="meta", before_stop=hand_over, memory=METADATA)
 
 
 @app.command()
 def storage(directory: Directory, metrics: Metrics = "") -> None:
-    """Serve as a storage node."""
+    """Run a storage node."""
     _require(directory, "storage")
     kind: type[StorageNode] = importlib.import_module("cfs.fs.node.storage_node").StorageNode
 
@@ -64,38 +64,43 @@ def storage(directory: Directory, metrics: Metrics = "") -> None:
         node.process.metrics = metrics or node.process.metrics
         await node.run(nursery)
 
-    with _told_plainly(directory):
+    with _without_traceback(directory):
         run_until_signal(directory, run, name="storage")
 
 
 @app.command()
 def gateway(
     directory: Directory,
-    s3: Annotated[str, typer.Option("--s3", help="Serve S3 at HOST:PORT; :PORT is every address.")],
+    s3: Annotated[
+        str, typer.Option("--s3", help="Listen at HOST:PORT, or :PORT for all addresses.")
+    ],
     certificate: Annotated[
-        Path | None, typer.Option(help="PEM file: speak https; with its key, or see --key.")
+        Path | None, typer.Option(help="Serve HTTPS with this PEM certificate; see also --key.")
     ] = None,
     key: Annotated[Path | None, typer.Option(help="PEM file with the certificate's key.")] = None,
     https: Annotated[  # noqa: FBT002
-        bool, typer.Option("--https", help="Speak https by a certificate of the cluster's.")
+        bool, typer.Option("--https", help="Serve HTTPS with a certificate from the cluster's CA.")
     ] = False,
     domain: Annotated[
         list[str] | None,
-        typer.Option(help="A name of this address: buckets are also BUCKET.NAME; repeatable."),
+        typer.Option(help="Domain for virtual-hosted buckets (BUCKET.DOMAIN). Repeatable."),
     ] = None,
     trusted_proxy: Annotated[
         list[str] | None,
         typer.Option(
             help="Address or network of a load balancer whose X-Forwarded-For and "
-            "X-Forwarded-Proto headers count; repeatable."
+            "X-Forwarded-Proto headers are trusted. Repeatable."
         ),
     ] = None,
     metrics: Metrics = "",
 ) -> None:
-    """Serve files to programs that speak S3."""
+    """Run an S3 gateway.
+
+    The gateway serves the same files as a mount. Create credentials with `cfs s3 key create`.
+    """
     _require(directory, "gateway", "client")
     if https and certificate is not None:
-        raise ConfigurationError("--https is for the cluster's certificate; leave it out")
+        raise ConfigurationError("--https and --certificate exclude each other; omit one")
     host, port = address_of(s3)
     domains = tuple(host_of(name).removeprefix("*.").rstrip(".") for name in domain or ())
     try:
@@ -104,12 +109,14 @@ def gateway(
         raise ConfigurationError(f"--trusted-proxy: {error}; write 10.0.0.0/24") from None
     tls = None if certificate is None else _read(certificate, key).context
     node = importlib.import_module("cfs.fs.node.gateway_node")
-    place = node.Place(host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies)
+    endpoint = node.Place(
+        host=host, port=port, domains=domains, tls=tls, https=https, proxies=proxies
+    )
 
     async def run(nursery: trio.Nursery) -> None:
-        await node.serve(nursery, directory, place, metrics)
+        await node.serve(nursery, directory, endpoint, metrics)
 
-    with _told_plainly(directory):
+    with _without_traceback(directory):
         run_until_signal(directory, run, name="gateway")
 
 
@@ -125,19 +132,19 @@ def _require(directory: Path, *roles: str) -> None:
     member = NodeDirectory(directory).membership()
     if member.role not in roles:
         serving = member.role in (Role.META, Role.STORAGE, Role.GATEWAY)
-        what = f"cfs serve {member.role}" if serving else "cfs mount"
+        command = f"cfs serve {member.role}" if serving else "cfs mount"
         raise Refused(
-            f"{directory} belongs to a {member.role} node, not to a {roles[0]} node; use '{what}'"
+            f"{directory} belongs to a {member.role} node, not a {roles[0]} node; use '{command}'"
         )
 
 
 @contextmanager
-def _told_plainly(directory: Path) -> Iterator[None]:
-    """Make what a disk or its owner keeps a node from one line: no fault of the program."""
+def _without_traceback(directory: Path) -> Iterator[None]:
+    """Report a node's disk or permission error as one line instead of a traceback."""
     try:
         yield
     except (OSError, BaseExceptionGroup) as error:
-        said = one_line(error)
-        if not said:
+        message = one_line(error)
+        if not message:
             raise
-        raise processes.ProcessError(f"the node in {directory} cannot run ({said})") from None
+        raise processes.ProcessError(f"the node in {directory} cannot run ({message})") from None

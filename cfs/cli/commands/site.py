@@ -1,4 +1,4 @@
-"""`cfs site` and `cfs failover`: another site, and which of the two writes."""
+"""`cfs site`, `cfs failover` and `cfs failback`: replication and disaster recovery."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from cfs.fs.node.quantity import parse_rate
 from cfs.net.clocks import span
 
 INVITATION_S = 3600
-TAKE_S = 3600.0
-"""What is missing may take its time on the way: who cut that short would leave no site writing."""
+FAILOVER_TIMEOUT_S = 3600.0
+"""Timeout of a failover; long, since aborting the final sync would leave no writable site."""
 WIDTH = 100
-DOES = {"writes": "writes", "follows": "follows", "aside": "keeps what it had, until cfs failback"}
+ROLE_LABELS = {"writes": "primary", "follows": "secondary", "aside": "diverged, needs cfs failback"}
 
-app = typer.Typer(help="A second site: invite it, see how far it is.", no_args_is_help=True)
+app = typer.Typer(help="Manage replication to a secondary site.", no_args_is_help=True)
 
 
 @app.command()
@@ -32,58 +32,64 @@ def invite(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Print an invitation for a cluster that is to follow this one.
+    """Create an invitation for a new secondary site.
 
-    Whoever has it can read all files, for an hour.
+    Run this at the primary, and pass the invitation to `cfs cluster init --follow` at the new site.
+    It is valid for an hour. Keep it secret: it grants read access to all files.
     """
-    made = ask_admin(directory, admin.SiteInvite(site=name, valid_s=INVITATION_S))
+    invitation = ask_admin(directory, admin.SiteInvite(site=name, valid_s=INVITATION_S))
     if as_json:
-        typer.echo(json.dumps({"site": name, "invitation": made.token,
-                               "expires_ms": made.expires_ms}, indent=2))  # fmt: skip
+        typer.echo(json.dumps({"site": name, "invitation": invitation.token,
+                               "expires_ms": invitation.expires_ms}, indent=2))  # fmt: skip
         return
-    typer.echo(made.token)
+    typer.echo(invitation.token)
     typer.echo(
-        f"within an hour, there: cfs cluster init --name {one_line(name)} --follow FILE ..., "
-        "with the line above in FILE",
+        (
+            "save the line above in FILE, and within an hour run at the new site: cfs "
+            f"cluster init --name {one_line(name)} --follow FILE ..."
+        ),
         err=True,
     )
 
 
 @app.command()
 def status(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Show which site writes, and how old the newest moment is that the other one has."""
-    found = ask_admin(directory, admin.SiteStatus())
-    alone = f"{found.name} is the only site; cfs site invite makes another possible"
-    typer.echo(json.dumps(admin.plain(found), indent=2) if as_json else found.said or alone)
+    """Show this site's role and the replication lag.
+
+    The lag is the age of the secondary's newest recovery point, which is your current RPO.
+    """
+    state = ask_admin(directory, admin.SiteStatus())
+    alone = f"{state.name} is the only site; add a secondary with cfs site invite"
+    typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else state.said or alone)
 
 
 @app.command("list")
 def list_sites(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """List the sites that this one knows, itself first, and what each does."""
+    """List the sites and their roles, starting with this one."""
     sites = _sites(ask_admin(directory, admin.SiteStatus()))
     if as_json:
         typer.echo(json.dumps(sites, indent=2))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("site", "does", "has everything up to"):
+    for column in ("site", "role", "recovery point"):
         table.add_column(column, no_wrap=True)
-    for one in sites:
-        behind = one["behind_ms"]
-        age = "now" if one["role"] == "writes" else "nothing whole yet"
+    for site in sites:
+        behind = site["behind_ms"]
+        age = "now" if site["role"] == "writes" else "none yet"
         table.add_row(
-            one_line(one["name"]), DOES[one["role"]],
+            one_line(site["name"]), ROLE_LABELS[site["role"]],
             age if behind is None else f"{span(behind / 1000)} ago",
         )  # fmt: skip
     Console(wide=WIDTH).print(table)
 
 
-def _sites(known: admin.SiteStanding) -> list[dict[str, Any]]:
-    """Tell of both sites what the asked one knows."""
+def _sites(state: admin.SiteStanding) -> list[dict[str, Any]]:
+    """Return the name, role and replication lag of both sites, as the local site sees them."""
     others = {"writes": "follows", "follows": "writes", "aside": "writes"}
-    pairs = [(known.name, known.role), (known.peer, others[known.role])]
+    pairs = [(state.name, state.role), (state.peer, others[state.role])]
     return [
-        {"name": name, "role": does, "behind_ms": None if does == "writes" else known.behind_ms}
-        for name, does in pairs
+        {"name": name, "role": role, "behind_ms": None if role == "writes" else state.behind_ms}
+        for name, role in pairs
         if name
     ]
 
@@ -92,50 +98,61 @@ def _sites(known: admin.SiteStanding) -> list[dict[str, Any]]:
 def forget(
     site: Annotated[str, typer.Argument(help="The other site.")],
     directory: Directory = ADMIN,
-    accept_loss: Annotated[  # noqa: FBT002 - an option
+    accept_loss: Annotated[  # noqa: FBT002
         bool,
-        typer.Option("--accept-loss", help="Give up what it has and was not merged."),
+        typer.Option("--accept-loss", help="Discard the other site's unmerged changes."),
     ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Have this site be the only one: the other one hears nothing more, and is let in no more.
+    """Stop replication permanently and revoke the other site's access.
 
-    It keeps what it has and stays read-only; cfs failover there, with --accept-loss, has it write.
+    The other site keeps its data and stays read-only. To make it writable, run `cfs failover` there
+    with --accept-loss.
     """
-    found = ask_admin(directory, admin.SiteForget(site=site, accept_loss=accept_loss))
-    said = f"{one_line(found.name)} is the only site; {one_line(site)} is let in no more"
-    report("forgotten", said, as_json=as_json, name=found.name, site=site)
+    state = ask_admin(directory, admin.SiteForget(site=site, accept_loss=accept_loss))
+    message = f"{one_line(state.name)} is the only site; access for {one_line(site)} is revoked"
+    report("forgotten", message, as_json=as_json, name=state.name, site=site)
 
 
 def failover(
-    site: Annotated[str, typer.Argument(help="The site that is to write.")],
+    site: Annotated[str, typer.Argument(help="The secondary site to promote.")],
     directory: Directory = ADMIN,
-    accept_loss: Annotated[  # noqa: FBT002 - an option
+    accept_loss: Annotated[  # noqa: FBT002
         bool,
-        typer.Option("--accept-loss", help="The other site is out of reach: go on without it."),
+        typer.Option(
+            "--accept-loss",
+            help=(
+                "Fail over although the primary is unreachable. Unreplicated writes are lost "
+                "unless `cfs failback` later recovers them."
+            ),
+        ),
     ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Have the site that follows write, and the other one follow it.
+    """Promote the secondary site to primary.
 
-    With both sites up nothing is lost: the other one stops, and what is missing comes over first.
+    Use this for planned maintenance or disaster recovery. If both sites are up, no data is lost:
+    the old primary becomes read-only, and its remaining changes are replicated first.
     """
     wanted = admin.SiteFailover(site=site, accept_loss=accept_loss)
-    found = ask_admin(directory, wanted, timeout_s=TAKE_S)
+    state = ask_admin(directory, wanted, timeout_s=FAILOVER_TIMEOUT_S)
     if as_json:
-        typer.echo(json.dumps(admin.plain(found), indent=2))
+        typer.echo(json.dumps(admin.plain(state), indent=2))
         return
-    typer.echo(f"{found.name} writes")
-    if found.lost_ms:
-        typer.echo(f"what {found.peer} took in its last {span(found.lost_ms / 1000)} is not here")
+    typer.echo(f"{state.name} is now the primary")
+    if state.lost_ms:
+        typer.echo(
+            f"changes from the last {span(state.lost_ms / 1000)} at {state.peer} were not "
+            "replicated"
+        )
 
 
 def failback(
     directory: Directory = ADMIN,
-    dry_run: Annotated[  # noqa: FBT002 - an option
+    dry_run: Annotated[  # noqa: FBT002
         bool, typer.Option("--dry-run", help="Show the plan and change nothing.")
     ] = False,
-    no_merge: Annotated[  # noqa: FBT002 - an option
+    no_merge: Annotated[  # noqa: FBT002
         bool, typer.Option("--no-merge", help="Set every change of the old primary aside.")
     ] = False,
     independent: Annotated[
@@ -149,7 +166,7 @@ def failback(
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Merge the changes of the old primary, and make it the primary again.
+    """Merge the old primary's changes and make it primary again.
 
     Run it at either site, once both are up. Nothing that was written at the promoted site changes.
     Changes that could mix with it are set aside and listed by cfs site conflicts. Both trees are
@@ -199,25 +216,25 @@ def conflicts(directory: Directory = ADMIN, as_json: Json = False) -> None:  # n
 
     An entry stays until it is applied or discarded, or until its file is moved or removed.
     """
-    found: list[dict[str, str]] = []
+    rows: list[dict[str, str]] = []
     page = admin.Conflicts(conflicts=())
     while True:
         page = ask_admin(directory, admin.SiteConflicts(cursor=page.cursor))
         plain = admin.ConflictDetail(change="modified", reason="both sites changed it")
         details = page.details or (plain,) * len(page.conflicts)
-        found += [
+        rows += [
             {"path": path, "beside": beside, **admin.plain(detail)}
             for (path, beside), detail in zip(page.conflicts, details, strict=True)
         ]
         if not page.cursor:
             break
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
+        typer.echo(json.dumps(rows, indent=2))
         return
-    for one in found:
-        line = f"{one['path']}   the other version: {one['beside']}   ({one['change']}; "
-        typer.echo(one_line(f"{line}{one['reason']})"))
-    if found:
+    for row in rows:
+        line = f"{row['path']}   the other version: {row['beside']}   ({row['change']}; "
+        typer.echo(one_line(f"{line}{row['reason']})"))
+    if rows:
         typer.echo("Resolve them with cfs site apply PATH or cfs site discard PATH.", err=True)
     else:
         typer.echo("No conflicts: no file or setting is set aside.")
@@ -233,7 +250,7 @@ Listed = Annotated[
 def apply(
     paths: Listed,
     directory: Directory = ADMIN,
-    whole: Annotated[  # noqa: FBT002 - an option
+    whole: Annotated[  # noqa: FBT002
         bool,
         typer.Option("--whole", help="Make each directory exactly what the old primary had."),
     ] = False,
@@ -245,7 +262,9 @@ def apply(
     database that CFS recognises is always replaced whole; give --whole for any other application.
     """
     request = admin.SiteResolve(paths=_as_listed(paths), apply=True, whole=whole)
-    follow(directory, ask_admin(directory, request, timeout_s=TAKE_S).id, as_json=as_json)
+    follow(
+        directory, ask_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
+    )
 
 
 @app.command()
@@ -254,9 +273,14 @@ def discard(
     directory: Directory = ADMIN,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Remove changes that a failback set aside. The snapshot of the old primary still has them."""
+    """Discard changes that a failback set aside.
+
+    They remain available in the snapshot of the old primary.
+    """
     request = admin.SiteResolve(paths=_as_listed(paths), apply=False)
-    follow(directory, ask_admin(directory, request, timeout_s=TAKE_S).id, as_json=as_json)
+    follow(
+        directory, ask_admin(directory, request, timeout_s=FAILOVER_TIMEOUT_S).id, as_json=as_json
+    )
 
 
 def _as_listed(paths: list[str]) -> tuple[str, ...]:

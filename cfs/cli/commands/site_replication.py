@@ -16,12 +16,12 @@ from cfs.core.api import admin
 from cfs.fs.node.quantity import parse_rate
 
 PAUSE_S = 60.0
-"""A pause waits for a switch of the recovery point that has begun."""
+"""Timeout of a pause request, which waits for any recovery point switch in progress."""
 
 
 @app.command()
 def pause(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Pause replication: the secondary stays at its present recovery point.
+    """Pause replication; the secondary keeps its current recovery point.
 
     This works at either site, and only the same site can resume it. A failover ends the pause.
     """
@@ -36,18 +36,18 @@ def resume(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa
 
 @app.command()
 def throttle(
-    rate: Annotated[str, typer.Argument(help="Bytes a second, such as 20M; or none.")],
+    rate: Annotated[str, typer.Argument(help="Bytes per second, such as 20M, or none.")],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Limit the bandwidth of replication.
 
-    Each site has a limit of its own, and the lower one applies, also to a transfer under way.
+    Each site has a limit of its own, and the lower one applies, also to a running transfer.
     """
     _change(directory, admin.SiteReplication(rate=parse_rate(rate)), as_json=as_json)
 
 
 def _change(directory: Path, request: admin.SiteReplication, *, as_json: bool) -> None:
-    found = ask_admin(directory, request, timeout_s=PAUSE_S)
-    said = one_line(found.said) or f"the limit applies once {found.name} has a second site"
-    typer.echo(json.dumps(admin.plain(found), indent=2) if as_json else said)
+    state = ask_admin(directory, request, timeout_s=PAUSE_S)
+    message = one_line(state.said) or f"the limit applies once {state.name} has a second site"
+    typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else message)

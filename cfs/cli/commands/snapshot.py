@@ -1,7 +1,7 @@
-"""`cfs snapshot`: take, schedule, list, compare, delete and restore snapshots.
+"""`cfs snapshot`: create, schedule, list, compare, delete and restore snapshots.
 
-Those who take, schedule and delete ask the root leader as an administrator (`--dir`); those who
-look, compare and restore do it on a mount, with their own permissions.
+`create`, `schedule`, `list` and `delete` call the root leader as an administrator (`--dir`). `diff`
+and `restore` work through a mount, with the caller's own permissions.
 """
 
 from __future__ import annotations
@@ -35,79 +35,80 @@ from cfs.core.root.snapshots import PERIODS_S
 from cfs.fs.node.configuration import ConfigurationError, nearest
 
 app = typer.Typer(
-    help="Keep what the file system was at one moment; look at it in .snapshots of any directory.",
+    help="Create, schedule, compare and restore snapshots.",
     no_args_is_help=True,
 )
 
 WIDTH = 140
-TAKE_S = 120.0
+SNAPSHOT_TIMEOUT_S = 120.0
 Directory = location.Administrator
 ADMIN = location.ADMIN
 Name = Annotated[str, typer.Argument(help="Name of the snapshot.")]
-Below = Annotated[
-    Path | None, typer.Argument(help="A directory on a mount; else everything.", parser=Path)
+Subtree = Annotated[
+    Path | None, typer.Argument(help="A directory on a mount. Default: the CFS root.", parser=Path)
 ]
 Local = Annotated[
     bool,
-    typer.Option("--local", help="Keep at this site only, out of the other site's reach."),
+    typer.Option("--local", help="Keep at this site only; the other site cannot delete it."),
 ]
 
 
 @app.command()
 def create(
     name: Name,
-    path: Below = None,
+    path: Subtree = None,
     local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Take a snapshot of everything, or of one directory and all below it.
+    """Take a snapshot of the file system or a directory tree.
 
-    It shows one moment of all of it, with what every client had written until then. At a
-    secondary site the snapshot is always local.
+    A snapshot is a read-only, point-in-time view that includes the completed writes of every
+    client. Browse it in DIR/.snapshots/NAME. At a secondary site the snapshot is always local.
     """
     scope, inside = _scope(path)
     request = admin.SnapshotCreate(name=name, scope=scope, path=inside, local=local)
     local = ask_admin(directory, request).local
     shown = one_line(name)
     where = " at this site only" if local else ""
-    said = f"took {shown}{where}; look at it in {SNAPSHOTS}/{shown} of any directory it is of"
-    report("created", said, as_json=as_json, name=name, path=inside, local=local)
+    message = f"created snapshot {shown}{where}; browse it in DIR/{SNAPSHOTS}/{shown}"
+    report("created", message, as_json=as_json, name=name, path=inside, local=local)
 
 
 @app.command("list")
 def list_snapshots(
     path: Annotated[
         Path | None,
-        typer.Argument(help="A directory on a mount: only what is of it; else all.", parser=Path),
+        typer.Argument(help="Only list snapshots at, above or below this directory.", parser=Path),
     ] = None,
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List the snapshots, oldest first, and the schedules that take them."""
+    """List snapshots, oldest first, and snapshot schedules."""
     inside = "/" if path is None else label_of(place_of(path).inside)
     reply: GetSnapshotsReply = ask_root(directory, "root.snapshots", GetSnapshots())
-    snapshots = [one for one in reply.snapshots if related(one.path, inside)]
-    if any(is_local(one.epoch) for one in snapshots):  # the two kinds come one after the other
-        snapshots.sort(key=lambda one: one.created_ms)
-    found = ask_admin(directory, admin.ScheduleList()).schedules
-    schedules = [one for one in found if related(one.path, inside)]
+    snapshots = [item for item in reply.snapshots if related(item.path, inside)]
+    # local and replicated snapshots arrive separately
+    if any(is_local(item.epoch) for item in snapshots):
+        snapshots.sort(key=lambda item: item.created_ms)
+    all_schedules = ask_admin(directory, admin.ScheduleList()).schedules
+    schedules = [item for item in all_schedules if related(item.path, inside)]
     if as_json:
         plain = [
             {"name": s.name, "path": s.path, "created_ms": s.created_ms, "schedule": s.schedule}
             | {"local": is_local(s.epoch)}
             for s in snapshots
         ]
-        planned = [admin.plain(one) for one in schedules]
+        planned = [admin.plain(item) for item in schedules]
         typer.echo(json.dumps({"snapshots": plain, "schedules": planned}, indent=2))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("name", "of", "taken", "by"):
-        table.add_column(column, no_wrap=column != "of")
-    for one in snapshots:
-        taken = datetime.fromtimestamp(one.created_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S Z")
-        by = (one.schedule.split("/")[0] or "hand") + (", local" if is_local(one.epoch) else "")
-        table.add_row(one_line(one.name), one_line(one.path), taken, by)
+    for column in ("name", "path", "taken", "by"):
+        table.add_column(column, no_wrap=column != "path")
+    for item in snapshots:
+        taken = datetime.fromtimestamp(item.created_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S Z")
+        by = (item.schedule.split("/")[0] or "hand") + (", local" if is_local(item.epoch) else "")
+        table.add_row(one_line(item.name), one_line(item.path), taken, by)
     console = Console(width=WIDTH)
     console.print(table)
     for plan in schedules:
@@ -122,7 +123,7 @@ def delete(
     directory: Directory = ADMIN,
     as_json: Events = False,  # noqa: FBT002
 ) -> None:
-    """Delete snapshots; what only they hold is freed in the background."""
+    """Delete snapshots; their space is freed in the background."""
     for name in names:
         ask_admin(directory, admin.SnapshotDelete(name=name))
         report("deleted", f"deleted {one_line(name)}", as_json=as_json, name=name)
@@ -131,38 +132,43 @@ def delete(
 @app.command()
 def schedule(
     keep: Annotated[
-        str, typer.Option("--keep", help="hourly=24,daily=7 (minutely, weekly too), or none.")
+        str,
+        typer.Option(
+            "--keep", help="Retention: hourly=24,daily=7 (also minutely, weekly), or none."
+        ),
     ],
-    path: Below = None,
+    path: Subtree = None,
     local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Take snapshots by themselves, and delete those that are too many.
+    """Schedule automatic snapshots and their retention.
 
     At a secondary site the schedule is always local.
     """
     kept = _parse_keep(keep)
     scope, inside = _scope(path)
     request = admin.SnapshotSchedule(scope=scope, path=inside, keep=kept, local=local)
-    done = ask_admin(directory, request)
-    said = f"keeps {keep}" if kept else "takes none any more; those there are stay"
-    if done.local:
-        said = f"the local schedule {said}"
-    if done.local_remains:
-        said += "; the local schedule is unchanged (use --local for it)"
-    report("scheduled", said, as_json=as_json, path=inside, keep=kept, local=done.local)
+    reply = ask_admin(directory, request)
+    kind = "local schedule" if reply.local else "schedule"
+    message = f"the {kind} keeps {keep}" if kept else f"{kind} removed; existing snapshots are kept"
+    if reply.local_remains:
+        message += "; the local schedule is unchanged (use --local for it)"
+    report("scheduled", message, as_json=as_json, path=inside, keep=kept, local=reply.local)
 
 
 @app.command()
 def diff(
     path: Annotated[Path, typer.Argument(help="A directory on a mount.", parser=Path)],
     old: Annotated[str, typer.Argument(help="A snapshot.")],
-    new: Annotated[str, typer.Argument(help="A later one; else the present.")] = "",
+    new: Annotated[str, typer.Argument(help="A later snapshot. Default: the live tree.")] = "",
     as_json: Json = False,  # noqa: FBT002
     _cluster: location.Beside = None,
 ) -> None:
-    """Show what came (+), went (-), changed (M) or got other attributes (m)."""
+    """Show the changes since a snapshot, or between two snapshots.
+
+    Each path is marked as added (+), removed (-), modified (M) or changed in attributes only (m).
+    """
     place = place_of(path)
     after = in_snapshot(place, new) if new else place.path
     _show(differences(in_snapshot(place, old), after), as_json=as_json)
@@ -173,24 +179,24 @@ def restore(
     name: Name,
     path: Annotated[Path, typer.Argument(help="A file or directory on a mount.", parser=Path)],
     keep_new: Annotated[  # noqa: FBT002
-        bool, typer.Option("--keep-new", help="Leave what came since alone.")
+        bool, typer.Option("--keep-new", help="Keep files created after the snapshot.")
     ] = False,
     dry_run: Annotated[  # noqa: FBT002
-        bool, typer.Option("--dry-run", help="Only show what would change back.")
+        bool, typer.Option("--dry-run", help="Only show what would change.")
     ] = False,
     rate: Rate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
     _cluster: location.Beside = None,
 ) -> None:
-    """Make a file or directory what it was: what came since is removed, unless --keep-new.
+    """Roll a file or directory back to a snapshot.
 
-    --dry-run shows what would change. No data is copied. To have one file back, copy it out of
-    DIR/.snapshots/NAME instead.
+    Files created after the snapshot are removed unless you use --keep-new. No data is copied. To
+    recover a single file, you can also copy it out of DIR/.snapshots/NAME.
 
-    The cluster does it, whatever becomes of this command. Whoever uses the tree meanwhile goes on:
-    each file changes at once, as a whole, except that a file is overwritten in place if it has
-    several names or a quota leaves no room for a second copy.
+    The rollback runs as a cluster job, which continues if this command is interrupted. The tree
+    stays usable meanwhile. Each file is replaced atomically, except that it is overwritten in place
+    if it has several hard links or a quota leaves no space for a second copy.
     """
     place = place_of(path)
     source = in_snapshot(place, name)
@@ -213,7 +219,7 @@ def _show(changes: Iterable[Change], *, as_json: bool) -> None:
 
 
 def _scope(path: Path | None) -> tuple[int, str]:
-    """Give the inode and the path of what is named; None: everything."""
+    """Return the inode and CFS path of a snapshot's top directory; None selects the root."""
     if path is None:
         return ROOT_INO, "/"
     ino, inside = directory_of(path)
@@ -221,8 +227,8 @@ def _scope(path: Path | None) -> tuple[int, str]:
 
 
 def ask_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:
-    """Ask the root leader for an administrator's command that may take its time."""
-    return ask.ask_admin(directory, request, timeout_s=TAKE_S)
+    """Send an administrative command to the root leader, with the longer snapshot timeout."""
+    return ask.ask_admin(directory, request, timeout_s=SNAPSHOT_TIMEOUT_S)
 
 
 def _parse_keep(text: str) -> dict[str, int]:
@@ -232,8 +238,8 @@ def _parse_keep(text: str) -> dict[str, int]:
     for part in text.split(","):
         period, count = (word.strip() for word in part.partition("=")[::2])
         if not count.isdecimal():
-            raise ConfigurationError(f"'{text}' does not say what to keep; write hourly=24,daily=7")
+            raise ConfigurationError(f"'{text}' is not a retention policy; write hourly=24,daily=7")
         if period not in PERIODS_S:
-            raise ConfigurationError(f"'{period}' is no period{nearest(period, PERIODS_S)}")
+            raise ConfigurationError(f"'{period}' is not a period{nearest(period, PERIODS_S)}")
         kept[period] = int(count)
     return kept

@@ -1,4 +1,4 @@
-"""`cfs status`: the cluster at a glance, for people and, with --json, for programs."""
+"""`cfs status`: an overview of the cluster, as text or JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import typer
 
 from cfs.cli.ask import ask_root
 from cfs.cli.location import ADMIN, Anybody
-from cfs.cli.output.totals import room as room  # noqa: PLC0414 - programs import both from here
+from cfs.cli.output.totals import room as room  # noqa: PLC0414 - re-exported
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.cli.output.totals import totals, with_domains
 from cfs.core.api import root
@@ -26,92 +26,96 @@ WATCH_S = 2.0
 
 def status(
     directory: Anybody = ADMIN,
-    as_json: Annotated[bool, typer.Option("--json", help="For programs.")] = False,  # noqa: FBT002
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh until ^C.")] = False,  # noqa: FBT002
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,  # noqa: FBT002
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
 ) -> None:
-    """Show nodes, health, capacity, what is stored, and what is wrong."""
+    """Show the cluster's health, nodes and capacity.
+
+    Start here when something seems wrong. It shows how many more node failures the cluster can
+    survive, and lists each problem with the action to take.
+    """
     if watch:
         _watch(directory, as_json=as_json)
-    found = fetch(directory)
+    cluster = fetch(directory)
     if as_json:
-        typer.echo(json.dumps(as_plain(found), indent=2))
+        typer.echo(json.dumps(as_plain(cluster), indent=2))
     else:
-        show(found)
+        show(cluster)
 
 
 def _watch(directory: Path, *, as_json: bool) -> None:
-    from cfs.cli.output import watching  # noqa: PLC0415 - as in `render`
+    from cfs.cli.output import watching  # noqa: PLC0415 - slow import
 
     watching.watch(
         lambda: fetch(directory, timeout_s=5), render, as_plain, every_s=WATCH_S, as_json=as_json
     )
 
 
-def show(found: Status) -> None:
-    """Print the status for people."""
-    from cfs.cli.output import overview  # noqa: PLC0415 - as in `render`
+def show(cluster: Status) -> None:
+    """Print the cluster status as text."""
+    from cfs.cli.output import overview  # noqa: PLC0415 - slow import
 
-    overview.show(found)
+    overview.show(cluster)
 
 
-def render(found: Status) -> RenderableType:
-    """Give what people see, for a terminal of any width."""
-    from cfs.cli.output import overview  # noqa: PLC0415 - programs, which read JSON, do not wait for it
+def render(cluster: Status) -> RenderableType:
+    """Return the cluster status as a renderable that adapts to the terminal width."""
+    from cfs.cli.output import overview  # noqa: PLC0415 - slow, and not needed for JSON
 
-    return overview.Overview(found)
+    return overview.Overview(cluster)
 
 
 def fetch(directory: Path, *, timeout_s: float = 20.0) -> Status:
-    """Ask the root leader for the status. Raises early when too few metadata nodes are there."""
+    """Fetch the cluster status from the root leader, failing early if there is no quorum."""
     return completed(ask_root(directory, "root.status", root.GetStatus(), timeout_s=timeout_s))
 
 
-def completed(found: Status) -> Status:
-    """Add which versions run where, if they differ and the leader is too old to say so."""
-    if len({node.heartbeat.version for node in found.nodes if node.heartbeat}) < 2:
-        return found
-    from cfs.fs.root.health import conditions  # noqa: PLC0415 - only amid an upgrade
+def completed(cluster: Status) -> Status:
+    """Add the mixed-versions warning to a status if the leader is too old to report it."""
+    if len({node.heartbeat.version for node in cluster.nodes if node.heartbeat}) < 2:
+        return cluster
+    from cfs.fs.root.health import conditions  # noqa: PLC0415 - only during an upgrade
 
-    if any(line.startswith(conditions.MIXED) for line in found.problems):
-        return found
-    problems = (*found.problems, *map(str, conditions.versions(found.nodes)))
-    return msgspec.structs.replace(found, problems=problems)
+    if any(line.startswith(conditions.MIXED) for line in cluster.problems):
+        return cluster
+    problems = (*cluster.problems, *map(str, conditions.versions(cluster.nodes)))
+    return msgspec.structs.replace(cluster, problems=problems)
 
 
-def as_plain(found: Status) -> dict[str, Any]:
-    """Give the status as plain values with names."""
+def as_plain(cluster: Status) -> dict[str, Any]:
+    """Convert the cluster status to the dictionary that `--json` prints."""
     return {
-        "cluster": found.map.name,
-        "cluster_id": found.map.cluster_id.hex(),
-        "epoch": found.map.epoch,
-        "level": found.map.level,
-        "site": found.site,
-        "health": found.health,
-        "problems": list(found.problems),
-        "survives": {"storage_nodes": found.survives, "metadata_nodes": found.meta_survives},
-        "profile": f"{found.map.profile.data}+{found.map.profile.parity}",
-        "shards": found.map.shard_count,
-        "root_leader": found.leader,
-        "bytes": totals(found),
-        "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(found)],
-        "workers": [_named(w) for w in found.workers],
+        "cluster": cluster.map.name,
+        "cluster_id": cluster.map.cluster_id.hex(),
+        "epoch": cluster.map.epoch,
+        "level": cluster.map.level,
+        "site": cluster.site,
+        "health": cluster.health,
+        "problems": list(cluster.problems),
+        "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
+        "profile": f"{cluster.map.profile.data}+{cluster.map.profile.parity}",
+        "shards": cluster.map.shard_count,
+        "root_leader": cluster.leader,
+        "bytes": totals(cluster),
+        "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(cluster)],
+        "workers": [_as_dict(w) for w in cluster.workers],
     }
 
 
 def _plain_node(node: NodeStatus) -> dict[str, Any]:
-    plain = _named(node)
-    beat = node.heartbeat
-    plain["heartbeat"] = _named(beat) if beat else None
-    if beat:
-        plain["heartbeat"]["store"] = _plain_store(beat.store) if beat.store else None
-        plain["heartbeat"]["groups"] = [_named(g) for g in beat.groups]
+    plain = _as_dict(node)
+    heartbeat = node.heartbeat
+    plain["heartbeat"] = _as_dict(heartbeat) if heartbeat else None
+    if heartbeat:
+        plain["heartbeat"]["store"] = _plain_store(heartbeat.store) if heartbeat.store else None
+        plain["heartbeat"]["groups"] = [_as_dict(g) for g in heartbeat.groups]
     return plain
 
 
 def _plain_store(store: StoreStat) -> dict[str, Any]:
-    disks = [{**_named(d), "disk_id": d.disk_id.hex()} for d in store.disks]
-    return {**_named(store), "disks": disks}
+    disks = [{**_as_dict(d), "disk_id": d.disk_id.hex()} for d in store.disks]
+    return {**_as_dict(store), "disks": disks}
 
 
-def _named(value: msgspec.Struct) -> dict[str, Any]:
+def _as_dict(value: msgspec.Struct) -> dict[str, Any]:
     return {f: getattr(value, f) for f in value.__struct_fields__}

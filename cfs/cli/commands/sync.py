@@ -1,4 +1,4 @@
-"""`cfs sync`: return when everything done so far is durable."""
+"""`cfs sync`: make the changes on a mount durable."""
 
 from __future__ import annotations
 
@@ -18,22 +18,21 @@ from cfs.core.errors import Refused
 
 def sync(
     path: Annotated[
-        Path, typer.Argument(help="A directory: its whole mount. A file: that.", parser=Path)
+        Path, typer.Argument(help="A file, or any directory to sync its entire mount.", parser=Path)
     ],
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Make everything durable that was done through a mount, or to one file.
+    """Flush a mount or a file to durable storage.
 
-    sync(1) and syncfs(2) cannot: the kernel does not pass them on to FUSE.
+    Use this instead of sync(1) or syncfs(2), which the kernel does not pass on to FUSE.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     except OSError as error:
         if error.errno == errno.ENOTCONN:
             raise Refused(
-                f"{path} is not on a mount of CFS that works: its process has ended; "
-                "mount it again with 'cfs mount'"
+                f"{path} is on a dead mount: its daemon has exited; mount it again with 'cfs mount'"
             ) from error
         raise Refused(f"{path}: {os.strerror(error.errno or 0)}") from error
     try:

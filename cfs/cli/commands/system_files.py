@@ -1,4 +1,4 @@
-"""`cfs install-system-files`: what a system looks for outside of Python, put where it looks.
+"""`cfs install-system-files`: install systemd units, mount helpers and documentation.
 
     PREFIX/bin/cfs                                the program, for units, `mount` and every shell
     PREFIX/lib/systemd/system/cfs-*.service       units: systemd.unit(5)
@@ -11,8 +11,8 @@
     PREFIX/share/cfs/installed                    the list of them all, one path a line
 
 PREFIX is `/usr/local`. The files come with the package (`cfs/cli/system`, where links lead to their
-sources). Installing again replaces them and takes away what is no longer part; `--remove` takes all
-away. A program of the same name that is another's stays, and is named.
+sources). Installing again replaces them and removes obsolete ones; `--remove` removes them
+all. An unrelated program with the same name is reported and left in place.
 """
 
 from __future__ import annotations
@@ -48,66 +48,72 @@ COMPLETIONS = {
 
 
 def install_system_files(
-    remove: Annotated[bool, typer.Option("--remove", help="Take them away again.")] = False,  # noqa: FBT002
+    remove: Annotated[bool, typer.Option("--remove", help="Uninstall the files.")] = False,  # noqa: FBT002
     root: Annotated[
-        Path, typer.Option(help="Install below this directory, as makers of packages do.")
+        Path, typer.Option(help="Install below this directory, for building packages.")
     ] = Path("/"),
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Put units, mount helpers, manual pages and completion where the system looks for them."""
+    """Install systemd units, mount helpers and man pages.
+
+    Also installs shell completion and the Prometheus alert rules. Run this as root after installing
+    or upgrading the Python package.
+    """
     before = installed(root)
     if remove:
-        _take_away(root, before)
+        _remove_files(root, before)
         (root / INSTALLED).unlink(missing_ok=True)
-        said = f"took {len(before)} files away" if before else "nothing was installed"
-        report("removed", said, as_json=as_json, files=[root / path for path in before])
+        message = f"removed {len(before)} files" if before else "nothing was installed"
+        report("removed", message, as_json=as_json, files=[root / path for path in before])
     else:
-        made = _install(root, before)
-        said = f"installed {len(made)} files, listed in {one_line(root / INSTALLED)}"
-        report("installed", said, as_json=as_json, files=[root / path for path in made])
+        paths = _install(root, before)
+        message = f"installed {len(paths)} files, listed in {one_line(root / INSTALLED)}"
+        report("installed", message, as_json=as_json, files=[root / path for path in paths])
     if root == Path("/") and SYSTEMD.exists():
         if not remove:
             subprocess.run(["systemd-sysusers", f"/{USERS}"], check=False)  # noqa: S603, S607
-        subprocess.run(["systemctl", "daemon-reload"], check=False)  # noqa: S607 - as root's PATH
+        subprocess.run(["systemctl", "daemon-reload"], check=False)  # noqa: S607 - uses root's PATH
 
 
 def _install(root: Path, before: list[Path]) -> list[Path]:
-    """Install everything; what is listed first is found again, should this be interrupted."""
+    """Install all files, listing them first so that an interrupted run can be cleaned up."""
     program = _program()
     new = list(files(program))
     links = {HELPERS / name: Path("mount.cfs") for name in HELPER_LINKS}
     if program != root / PROGRAM:
         links[PROGRAM] = program
-        _refuse_others(root / PROGRAM, PROGRAM in before)
-    made = [*links, *(path for path, _, _ in new)]
-    _list(root, [*made, *(path for path in before if path not in made)])
+        _refuse_foreign(root / PROGRAM, PROGRAM in before)
+    paths = [*links, *(path for path, _, _ in new)]
+    _write_list(root, [*paths, *(path for path in before if path not in paths)])
     for path, content, mode in new:
         _write(root / path, content, mode)
     for path, target in links.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).unlink(missing_ok=True)
         (root / path).symlink_to(target)
-    _take_away(root, [path for path in before if path not in made])
-    _list(root, made)
-    return made
+    _remove_files(root, [path for path in before if path not in paths])
+    _write_list(root, paths)
+    return paths
 
 
-def _refuse_others(link: Path, ours: bool) -> None:  # noqa: FBT001 - of this installation
+def _refuse_foreign(link: Path, ours: bool) -> None:  # noqa: FBT001 - of this installation
     if os.path.lexists(link) and not link.is_symlink() and not ours:
-        raise Refused(f"{link} is there and not of this installation; see 'ls -l {typed(link)}'")
+        raise Refused(
+            f"{link} exists and is not part of this installation; see 'ls -l {typed(link)}'"
+        )
 
 
-def _take_away(root: Path, paths: list[Path]) -> None:
+def _remove_files(root: Path, paths: list[Path]) -> None:
     for path in paths:
         (root / path).unlink(missing_ok=True)
 
 
-def _list(root: Path, paths: list[Path]) -> None:
+def _write_list(root: Path, paths: list[Path]) -> None:
     _write(root / INSTALLED, "".join(f"{path}\n" for path in paths).encode(), 0o644)
 
 
 def installed(root: Path) -> list[Path]:
-    """List what is installed, relative to `root`."""
+    """Return the paths of the installed system files, relative to `root`."""
     try:
         return [Path(line) for line in (root / INSTALLED).read_text().splitlines()]
     except FileNotFoundError:
@@ -115,7 +121,7 @@ def installed(root: Path) -> list[Path]:
 
 
 def files(program: Path) -> Iterator[tuple[Path, bytes, int]]:
-    """Yield where each file goes, relative to the root, its content and mode."""
+    """Yield the relative destination, content and mode of each file to install."""
     for helper in sorted((SOURCES / "packaging").glob("*mount.cfs")):
         yield HELPERS / helper.name, helper.read_bytes(), 0o755
     for unit in sorted((SOURCES / "packaging/systemd").glob("cfs-*")):
@@ -130,23 +136,23 @@ def files(program: Path) -> Iterator[tuple[Path, bytes, int]]:
     for example in sorted((SOURCES / "examples").glob("*.py")):
         yield PAGES / example.name, example.read_bytes(), 0o644
     for shell, path in COMPLETIONS.items():
-        made = subprocess.run(  # noqa: S603 - this program
+        result = subprocess.run(  # noqa: S603 - this program
             [program], env={**os.environ, "_CFS_COMPLETE": f"source_{shell}"}, check=True,
             capture_output=True,
         )  # fmt: skip
-        yield path, made.stdout, 0o644
+        yield path, result.stdout, 0o644
 
 
 def _program() -> Path:
-    """Give the `cfs` that runs, whatever link it was called by. Raises Refused."""
-    for found in (Path(sys.argv[0]), Path(sysconfig.get_path("scripts"), "cfs")):
-        if found.name == "cfs" and found.is_file():
-            return found.resolve()
+    """Return the real path of the running `cfs` executable. Raises Refused."""
+    for candidate in (Path(sys.argv[0]), Path(sysconfig.get_path("scripts"), "cfs")):
+        if candidate.name == "cfs" and candidate.is_file():
+            return candidate.resolve()
     raise Refused("this is not the installed program; install the package, then run its 'cfs'")
 
 
 def _write(path: Path, content: bytes, mode: int) -> None:
-    """Replace a file as a whole, also one that is running."""
+    """Replace a file atomically, even if it is being executed."""
     path.parent.mkdir(parents=True, exist_ok=True)
     new = path.with_name(f".{path.name}.new")
     new.write_bytes(content)

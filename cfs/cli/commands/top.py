@@ -1,4 +1,4 @@
-"""`cfs admin top`: what the cluster is asked for now, by client, directory, user and method."""
+"""`cfs admin top`: the current load by client, directory, user and RPC method."""
 
 from __future__ import annotations
 
@@ -24,27 +24,31 @@ SHOWN = 8
 
 def top(
     directory: Directory = ADMIN,
-    watch: Annotated[bool, typer.Option("--watch", help="Refresh until ^C.")] = False,  # noqa: FBT002
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Show operations, bytes and latency of the last seconds, the busiest first."""
+    """Show the busiest clients, directories, users and methods.
+
+    Use this to find the source of load. It shows operations, throughput and latency over the last
+    few seconds.
+    """
     if watch:
         watching.watch(
             lambda: ask_admin(directory, admin.Top()), _render, admin.plain, every_s=WATCH_S,
             as_json=as_json,
         )  # fmt: skip
-    told = ask_admin(directory, admin.Top())
+    usage = ask_admin(directory, admin.Top())
     if as_json:
-        typer.echo(json.dumps(admin.plain(told), indent=2))
+        typer.echo(json.dumps(admin.plain(usage), indent=2))
         return
-    Console(wide=WIDTH).print(_render(told))
+    Console(wide=WIDTH).print(_render(usage))
 
 
-def _render(told: admin.Usage) -> Group:
+def _render(usage: admin.Usage) -> Group:
     parts: list[Any] = []
     for dimension, rows in (
-        ("client", told.client), ("directory", told.directory), ("user", told.user),
-        ("method", told.method),
+        ("client", usage.client), ("directory", usage.directory), ("user", usage.user),
+        ("method", usage.method),
     ):  # fmt: skip
         table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
         table.add_column(dimension, min_width=30)
@@ -56,5 +60,5 @@ def _render(told: admin.Usage) -> Group:
                 size(int(row.bytes_out)), f"{row.latency_ms:.2f} ms",
             )  # fmt: skip
         parts.append(table)
-    parts += [styled(f"! {name} does not answer", "yellow") for name in told.silent]
+    parts += [styled(f"! {name} does not respond", "yellow") for name in usage.silent]
     return Group(*parts)

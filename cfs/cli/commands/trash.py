@@ -1,7 +1,7 @@
-"""`cfs trash` and `cfs undelete`: what was removed lately, and having it back.
+"""`cfs trash` and `cfs undelete`: list, restore and purge deleted files.
 
-The trash is looked at through a mount, as root (`cfs.fs.client.trash`); how long it keeps things is
-said to the cluster, as an administrator.
+Root reads the trash through a mount (`cfs.fs.client.trash`). The retention period is a cluster
+setting, which needs an administrator.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from cfs.core.api.admin import TrashKeep
 from cfs.core.errors import Refused
 from cfs.fs.node.quantity import seconds_of
 
-app = typer.Typer(help="What was removed lately: look, restore, empty.", no_args_is_help=True)
+app = typer.Typer(help="List, restore and purge deleted files.", no_args_is_help=True)
 
 On = Annotated[Path, typer.Argument(help="A directory on a mount.", parser=Path)]
 
@@ -38,30 +38,33 @@ On = Annotated[Path, typer.Argument(help="A directory on a mount.", parser=Path)
 @app.command("list")
 def list_trash(
     directory: Annotated[
-        Path | None, typer.Argument(help="A directory on a mount; else everything.", parser=Path)
+        Path | None,
+        typer.Argument(help="A directory on a mount. Default: the entire mount.", parser=Path),
     ] = None,
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """List what was removed in a directory and below, oldest first."""
-    found = list(_below(directory or mount_here()))
+    """List the deleted files below a directory, oldest first."""
+    entries = list(_below(directory or mount_here()))
     if as_json:
         plain = [
             {"path": e.path, "removed_ns": e.removed_ns, "mode": e.mode, "size": e.size}
-            for e in found
+            for e in entries
         ]
         typer.echo(json.dumps(plain, indent=2))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in ("removed", "size", "path"):
         table.add_column(column, no_wrap=column != "path")
-    for one in found:
-        removed = datetime.fromtimestamp(one.removed_ns / 1e9, UTC).strftime("%Y-%m-%d %H:%M:%S Z")
-        is_directory = stat.S_ISDIR(one.mode)
+    for entry in entries:
+        removed = datetime.fromtimestamp(entry.removed_ns / 1e9, UTC).strftime(
+            "%Y-%m-%d %H:%M:%S Z"
+        )
+        is_directory = stat.S_ISDIR(entry.mode)
         table.add_row(
             removed,
-            "" if is_directory else size(one.size),
-            one_line(one.path) + "/" * is_directory,
+            "" if is_directory else size(entry.size),
+            one_line(entry.path) + "/" * is_directory,
         )
     Console(width=WIDTH).print(table)
 
@@ -70,60 +73,72 @@ def list_trash(
 def empty(
     directory: On,
     older: Annotated[
-        str, typer.Option("--older", help="Only what was removed so long ago: 7d, 12h.")
+        str, typer.Option("--older", help="Only files deleted at least this long ago: 7d, 12h.")
     ] = "0s",
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Throw away for good what was removed in a directory and below."""
+    """Permanently purge the deleted files below a directory."""
     horizon_ns = time.time_ns() - seconds_of(older) * 10**9
-    old = [one for one in _below(directory) if one.removed_ns <= horizon_ns]
+    old = [entry for entry in _below(directory) if entry.removed_ns <= horizon_ns]
     purge(old)
     inside = place_of(directory).inside
-    report("emptied", f"threw {len(old)} away", as_json=as_json, path=inside, entries=len(old))
+    report(
+        "emptied",
+        f"purged {len(old)} from the trash",
+        as_json=as_json,
+        path=inside,
+        entries=len(old),
+    )
 
 
 @app.command()
 def keep(
-    how_long: Annotated[str, typer.Argument(help="7d, 12h, 30m; none: what is removed goes.")],
+    how_long: Annotated[str, typer.Argument(help="7d, 12h, 30m, or none to disable the trash.")],
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Say how long what is removed stays; what is older goes by itself."""
+    """Set how long deleted files stay in the trash.
+
+    Older files are purged automatically.
+    """
     seconds = 0 if how_long == "none" else seconds_of(how_long)
     ask_admin(directory, TrashKeep(keep_s=seconds))
-    said = f"keeps what is removed for {how_long}" if seconds else "what is removed goes at once"
-    report("set", said, as_json=as_json, keep_s=seconds)
+    message = f"deleted files are kept for {how_long}" if seconds else "the trash is disabled"
+    report("set", message, as_json=as_json, keep_s=seconds)
 
 
 @app.command()
 def restore(
-    path: Annotated[Path, typer.Argument(help="Where it was.", parser=Path)],
+    path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Have what was removed back where it was: the same as `cfs undelete`."""
+    """Restore a deleted file or directory (same as `cfs undelete`)."""
     undelete(path, as_json=as_json)
 
 
 def undelete(
-    path: Annotated[Path, typer.Argument(help="Where it was, on a mount.", parser=Path)],
+    path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
 ) -> None:
-    """Have a removed file, or directory and all that was removed in it, back where it was.
+    """Restore a deleted file or directory from the trash.
 
-    Of several removed from one place the last one comes back; what is there now stays. Removed
-    directories above it come back as they were. If it is interrupted, run it again.
+    Run this as root. The trash must have been enabled with `cfs trash keep`. If a path was deleted
+    several times, the latest version is restored. Existing files are never overwritten, and deleted
+    parent directories are restored too. If it is interrupted, run it again.
     """
     place = place_of(path)
     inside, outcome = place.inside, undelete_at(place)
-    back, there, failures = outcome.restored, outcome.left, outcome.failures
-    said = f"{inside}: {back} back" + (f", {there} left as they are now" if there else "")
-    report("restored", said, as_json=as_json, path=inside, restored=back, left=there)
+    restored, skipped, failures = outcome.restored, outcome.left, outcome.failures
+    message = f"{inside}: {restored} restored" + (
+        f", {skipped} skipped (path exists)" if skipped else ""
+    )
+    report("restored", message, as_json=as_json, path=inside, restored=restored, left=skipped)
     for failed, reason in failures.items():
-        said = f"not restored: {one_line(failed)}: {one_line(reason)}"
-        report("not_restored", said, as_json=as_json, path=failed, reason=reason)
+        message = f"not restored: {one_line(failed)}: {one_line(reason)}"
+        report("not_restored", message, as_json=as_json, path=failed, reason=reason)
     if failures:
         failed, reason = next(iter(failures.items()))
         more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
@@ -133,6 +148,6 @@ def undelete(
 def _below(directory: Path) -> Iterator[Entry]:
     place = place_of(directory)
     prefix = place.inside.rstrip("/") + "/"
-    for one in all_entries(place.root):
-        if one.path.startswith(prefix):
-            yield one
+    for entry in all_entries(place.root):
+        if entry.path.startswith(prefix):
+            yield entry

@@ -27,37 +27,40 @@ from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_connected
 
 PATIENCE_S = 90.0
-"""How long to wait while nothing more is stored."""
+"""How long to wait for a mount daemon that makes no progress storing dirty data."""
 FORCED_S = 5.0
-"""The same, for who would rather lose it; also what the daemon may take to end then."""
+"""With --force, how long to wait without progress, and then for the daemon to exit."""
 ANSWER_S = 5.0
-"""A mount that lives answers sooner, or its daemon can be found."""
-LOOK_S = 3.0
-"""How often the daemon is asked how much is left."""
+"""Timeout after which an unresponsive mount without a daemon counts as dead."""
+PROGRESS_POLL_S = 3.0
+"""Interval for polling the mount daemon for its remaining dirty data."""
 LAZY_S = 0.5
-"""The same after a lazy unmount; a daemon that nobody needs any more notices sooner."""
+"""Polling interval after a lazy unmount; an unused daemon notices the unmount sooner."""
 BUSY_S = 1.0
-"""A mount is busy for a moment whenever it is asked something: by `df`, or its new daemon."""
+"""How long to retry EBUSY: any request, such as `df`, makes a mount briefly busy."""
 DISCONNECT_S = 30.0
 """How long a daemon may take to stop serving after SIGTERM: it flushes the page cache first."""
 NAMES_MAX = 5
-"""Files that a message names."""
+"""Maximum number of file names in one message."""
 _POLL_S = 0.05
-_LOST = "not everything written to it may be stored"
+_LOST = "some data written to it may not be stored"
 
 
 def umount(
-    mountpoint: Annotated[Path, typer.Argument(help="Where it is mounted.", parser=Path)],
+    mountpoint: Annotated[Path, typer.Argument(help="The mount point.", parser=Path)],
     force: Annotated[  # noqa: FBT002
         bool,
         typer.Option(
             "--force",
-            help="Also when programs use it, and when the cluster cannot be reached: what is not "
-            "stored after five seconds without progress is lost, and named.",
+            help=(
+                "Unmount even if the mount is busy or the cluster is unreachable. After "
+                "five seconds without progress, unstored data is discarded and the "
+                "affected files are listed."
+            ),
         ),
     ] = False,
     lazy: Annotated[  # noqa: FBT002
-        bool, typer.Option("--lazy", help="Programs that use it go on until they close it.")
+        bool, typer.Option("--lazy", help="Detach now; open files keep working until closed.")
     ] = False,
     as_json: Json = False,  # noqa: FBT002
     _cluster: Beside = None,
@@ -70,7 +73,7 @@ def umount(
         ),
     ] = False,
 ) -> None:
-    """Unmount; everything written is stored when this returns."""
+    """Unmount, and wait until all written data is stored."""
     if disconnect and (force or lazy):
         raise Refused("--disconnect excludes --force and --lazy; choose one of them")
     if not disconnect or mount_at(mountpoint) is not None or daemons(mountpoint):
@@ -86,33 +89,33 @@ def unmount(
     Raises Refused, DeadlineExceeded, and CfsError when not everything written is stored.
     """
     point = Path(resolved(mountpoint))
-    there = mount_at(point)
+    mount = mount_at(point)
     serving = daemons(point)
-    if there is None and not serving:
+    if mount is None and not serving:
         raise Refused(f"{mountpoint} is not mounted; see 'findmnt -t fuse.cfs'")
-    if there is not None and not serving and _is_bound(there):
+    if mount is not None and not serving and _is_bind_mount(mount):
         _detach(mountpoint, point, lazily=lazy or force or disconnect)
         return
     client = serving[0].directory if serving else user_table.client_of(str(point))
-    if there is not None and disconnect and there.kind == KIND:
+    if mount is not None and disconnect and mount.kind == KIND:
         _disconnect(mountpoint, point, serving)
-    elif there is not None:
-        _take_away(mountpoint, there, client, force=force, lazy=lazy)
+    elif mount is not None:
+        _remove_mount(mountpoint, mount, client, force=force, lazy=lazy)
     if not serving:
-        _judge_gone(mountpoint, client)
+        _check_earlier_exit(mountpoint, client)
     for daemon in serving:
         if force:
             _end_by_force(mountpoint, daemon)
-        elif not _stored(mountpoint, daemon, PATIENCE_S, lazy=lazy):
-            raise DeadlineExceeded(_waiting(mountpoint, daemon))
-        _judge_ended(mountpoint, daemon)
+        elif not _wait_until_stored(mountpoint, daemon, PATIENCE_S, lazy=lazy):
+            raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
+        _check_exit(mountpoint, daemon)
 
 
-def _judge_ended(mountpoint: Path, daemon: Daemon) -> None:
-    """Report a daemon that goes on; raise CfsError for one that ended without storing all."""
+def _check_exit(mountpoint: Path, daemon: Daemon) -> None:
+    """Report a daemon that is still running; raise CfsError if it exited with unstored data."""
     if processes.alive(daemon.pid):
         typer.echo(
-            f"everything is stored; process {daemon.pid} goes on for programs that have "
+            f"everything is stored; process {daemon.pid} keeps running for programs that have "
             f"{mountpoint} open, or see it in a mount namespace of their own; "
             f"'cfs umount --force {mountpoint}' ends it", err=True,
         )  # fmt: skip
@@ -121,36 +124,36 @@ def _judge_ended(mountpoint: Path, daemon: Daemon) -> None:
         raise CfsError(f"{mountpoint} is unmounted, but {_LOST}: {why}; see {log}")
 
 
-def _is_bound(there: Mount) -> bool:
-    """Tell whether a mount shows what another one serves, and takes nothing along when it goes."""
-    return there.kind == KIND and any(
-        other.device == there.device and daemons(Path(other.point))
+def _is_bind_mount(mount: Mount) -> bool:
+    """Return whether this is a bind mount of a live mount, and so safe to detach."""
+    return mount.kind == KIND and any(
+        other.device == mount.device and daemons(Path(other.point))
         for other in mounts()
-        if other.point != there.point
+        if other.point != mount.point
     )
 
 
 def is_gone(mountpoint: Path) -> bool:
-    """Tell whether there is a mount of CFS whose daemon is gone; who waits in it is let go.
+    """Return whether a CFS mount has lost its daemon, and release any blocked callers.
 
-    Mostly such a mount answers ENOTCONN. A daemon that was killed while the kernel held a page for
-    it never ends, though, and whoever looks at its mount hangs with it until the connection is
-    aborted. A mount that has a daemon is not asked: a question without an answer keeps it busy.
+    Such a mount usually returns ENOTCONN. But a daemon that was killed while the kernel held a page
+    for it never exits, and any access hangs until the FUSE connection is aborted. A mount that has
+    a daemon is not probed, because a pending request would keep it busy.
     """
-    there = mount_at(mountpoint)
-    if there is None or there.kind != KIND:
+    mount = mount_at(mountpoint)
+    if mount is None or mount.kind != KIND:
         return False
-    point = Path(there.point)
+    point = Path(mount.point)
     if any(is_connected(daemon.pid) for daemon in daemons(point)):
         return False
-    answer = answer_of(point, ANSWER_S)
-    if answer is None:
-        abort(there.device)
-    return answer in (None, errno.ENOTCONN)
+    result = answer_of(point, ANSWER_S)
+    if result is None:
+        abort(mount.device)
+    return result in (None, errno.ENOTCONN)
 
 
 def clear_dead(mountpoint: Path) -> bool:
-    """Take away a mount whose daemon is gone; False when there is none. Raises Refused."""
+    """Detach a mount whose daemon is gone; return False if there is none. Raises Refused."""
     gone = is_gone(mountpoint)
     if gone:
         point = Path(resolved(mountpoint))
@@ -160,62 +163,64 @@ def clear_dead(mountpoint: Path) -> bool:
 
 
 def answer_of(mountpoint: Path, patience_s: float) -> int | None:
-    """Ask a mount how it is: 0 or the errno it answers, None when it does not in time.
+    """Probe a mount, and return 0, its errno, or None on timeout.
 
-    Whoever asks a mount whose daemon is busy or gone may wait for ever, so a thread does it, which
-    is left behind.
+    The probe can block forever if the daemon is busy or gone, so it runs in a thread that may be
+    abandoned.
     """
-    answers: list[int] = []
+    results: list[int] = []
 
-    def ask_it() -> None:
+    def probe() -> None:
         try:
             mountpoint.stat()
-            os.statvfs(mountpoint)  # the kernel may remember what stat(2) tells
-            answers.append(0)
+            os.statvfs(mountpoint)  # the kernel may serve stat(2) from its cache
+            results.append(0)
         except OSError as error:
-            answers.append(error.errno or errno.EIO)
+            results.append(error.errno or errno.EIO)
 
-    asking = threading.Thread(target=ask_it, daemon=True)
-    asking.start()
-    asking.join(patience_s)
-    return answers[0] if answers else None
+    thread = threading.Thread(target=probe, daemon=True)
+    thread.start()
+    thread.join(patience_s)
+    return results[0] if results else None
 
 
-def described(said: Unstored, mountpoint: Path) -> str:
-    """Say what is not stored, in a few words."""
+def described(unstored: Unstored, mountpoint: Path) -> str:
+    """Summarise a mount's unstored data for a message."""
     parts = []
-    if said.count:
+    if unstored.count:
         names = ", ".join(
             str(mountpoint / os.fsdecode(name)) if not name.startswith(b"inode ") else name.decode()
-            for name in said.files[:NAMES_MAX]
+            for name in unstored.files[:NAMES_MAX]
         )
-        more = said.count - min(NAMES_MAX, len(said.files))
-        files = "1 file" if said.count == 1 else f"{said.count} files"
+        more = unstored.count - min(NAMES_MAX, len(unstored.files))
+        files = "1 file" if unstored.count == 1 else f"{unstored.count} files"
         parts.append(
-            f"{_amount(said.size)} of {files} ({names}{f' and {more} more' if more else ''})"
+            f"{_amount(unstored.size)} of {files} ({names}{f' and {more} more' if more else ''})"
         )
-    if said.changes:
+    if unstored.changes:
         objects = (
-            "1 file or directory" if said.changes == 1 else f"{said.changes} files or directories"
+            "1 file or directory"
+            if unstored.changes == 1
+            else f"{unstored.changes} files or directories"
         )
         parts.append(f"other changes to {objects}")
     return " and ".join(parts) or "nothing"
 
 
-def _state(said: Unstored, mountpoint: Path) -> str:
-    """Say what keeps a mount from being stored, what is not, and what can be done."""
-    if said.refused:
-        why = f"The cluster does not let this client in any more ({said.cause})."
-    elif said.cause:
-        why = f"The cluster cannot be reached ({said.cause})."
+def _state(unstored: Unstored, mountpoint: Path) -> str:
+    """Explain why a mount cannot store its data, which files are affected, and what to do."""
+    if unstored.refused:
+        why = f"The cluster no longer admits this client ({unstored.cause})."
+    elif unstored.cause:
+        why = f"The cluster cannot be reached ({unstored.cause})."
     else:
-        why = "The cluster answers; 'cfs status' shows how it is."
-    if not said:
+        why = "The cluster is reachable; check its health with 'cfs status'."
+    if not unstored:
         return f"{why} Everything written is stored; 'cfs umount --force {mountpoint}' unmounts."
-    later = "" if said.refused else " It is stored once the cluster takes it;"
+    later = "" if unstored.refused else " It is stored once the cluster accepts it;"
     return (
-        f"{why} Not stored: {described(said, mountpoint)}.{later} "
-        f"'cfs umount --force {mountpoint}' gives it up."
+        f"{why} Not stored: {described(unstored, mountpoint)}.{later} "
+        f"'cfs umount --force {mountpoint}' discards it."
     )
 
 
@@ -227,21 +232,21 @@ def _amount(size: float) -> str:
     return f"{size:.4g} GiB"
 
 
-# --- taking the mount out of the tree
+# --- detaching the mount
 
 
-def _take_away(
-    mountpoint: Path, there: Mount, client: Path | None, *, force: bool, lazy: bool
+def _remove_mount(
+    mountpoint: Path, mount: Mount, client: Path | None, *, force: bool, lazy: bool
 ) -> None:
-    point = Path(there.point)
-    if there.kind != KIND:
+    point = Path(mount.point)
+    if mount.kind != KIND:
         raise Refused(
-            f"{mountpoint} is of {there.kind}, not CFS; 'umount {mountpoint}' unmounts it"
+            f"{mountpoint} has type {mount.kind}, not CFS; 'umount {mountpoint}' unmounts it"
         )
     if is_gone(point):
         _detach(mountpoint, point, lazily=True)
     elif force:
-        _force(mountpoint, point, there.device)
+        _force(mountpoint, point, mount.device)
     else:
         _detach(mountpoint, point, client, lazily=lazy)
     _clear_beneath(point)
@@ -255,14 +260,14 @@ def _detach(
     except OSError as error:
         if error.errno != errno.EBUSY:
             raise Refused(f"{mountpoint} was not unmounted: {error.strerror}") from error
-        said = ask(client) if client is not None else None
-        if said is None or not said.cause:
+        unstored = ask(client) if client is not None else None
+        if unstored is None or not unstored.cause:
             raise Refused(
                 f"{mountpoint} was not unmounted: {error.strerror}; "
-                f"'fuser -vm {mountpoint}' shows by whom"
+                f"'fuser -vm {mountpoint}' lists the processes that use it"
             ) from error
         raise Refused(
-            f"{mountpoint} was not unmounted: programs use it. {_state(said, mountpoint)}"
+            f"{mountpoint} was not unmounted: programs use it. {_state(unstored, mountpoint)}"
         ) from error
 
 
@@ -278,11 +283,11 @@ def _detach_when_free(point: Path, *, lazily: bool) -> None:
 
 
 def _force(mountpoint: Path, point: Path, device: str) -> None:
-    """Unmount, if need be under the programs that use it: they get errors from now on."""
+    """Unmount even if the mount is busy; programs that use it get errors from then on."""
     try:
         detach(str(point))
     except (OSError, Refused):
-        abort(device)  # first: without a mount its number may be another's
+        abort(device)  # first, because the device number may be reused after the unmount
         _detach(mountpoint, point, lazily=True)
 
 
@@ -296,7 +301,7 @@ def _disconnect(mountpoint: Path, point: Path, serving: list[Daemon]) -> None:
                 os.kill(daemon.pid, signal.SIGTERM)
         # the daemon needs the mount in the tree to flush the page cache
         deadline = time.monotonic() + DISCONNECT_S
-        while any(is_connected(one.pid) for one in serving) and time.monotonic() < deadline:
+        while any(is_connected(process.pid) for process in serving) and time.monotonic() < deadline:
             time.sleep(_POLL_S)
         if mount_at(point) is not None:
             _detach(mountpoint, point, lazily=True)
@@ -304,7 +309,7 @@ def _disconnect(mountpoint: Path, point: Path, serving: list[Daemon]) -> None:
 
 
 def _clear_beneath(point: Path) -> None:
-    """Take away dead mounts that the one just unmounted lay upon."""
+    """Detach any dead mounts that were hidden below the one just unmounted."""
     while is_gone(point):
         with contextlib.suppress(OSError, Refused):
             detach(str(point), lazily=True)
@@ -315,76 +320,78 @@ def _clear_beneath(point: Path) -> None:
 # --- waiting for the daemon
 
 
-def _stored(mountpoint: Path, daemon: Daemon, patience_s: float, *, lazy: bool = False) -> bool:
-    """Wait for a daemon to store everything and end; False when it makes no progress any more.
+def _wait_until_stored(
+    mountpoint: Path, daemon: Daemon, patience_s: float, *, lazy: bool = False
+) -> bool:
+    """Wait for a daemon to store its data and exit; return False if it stops progressing.
 
-    It does not end while programs have the mount still: after a lazy unmount, or in other mount
-    namespaces. Then everything stored is enough.
+    The daemon keeps running while programs still use the mount, after a lazy unmount or in other
+    mount namespaces. In that case it is enough that all data is stored.
     """
-    began = looked = time.monotonic()
+    began = polled = time.monotonic()
     deadline, least = began + patience_s, None
     while processes.alive(daemon.pid):
         now = time.monotonic()
         if now > deadline:
             return False
-        if now - looked > (LAZY_S if lazy else LOOK_S):
-            said = ask(daemon.directory)
-            looked = time.monotonic()
-            if said is not None and not said and is_connected(daemon.pid):
+        if now - polled > (LAZY_S if lazy else PROGRESS_POLL_S):
+            unstored = ask(daemon.directory)
+            polled = time.monotonic()
+            if unstored is not None and not unstored and is_connected(daemon.pid):
                 return True
-            if said is not None and (least is None or said.size + said.changes < least):
-                if said.refused:
+            if unstored is not None and (least is None or unstored.size + unstored.changes < least):
+                if unstored.refused:
                     return False
                 if least is not None:
-                    deadline = looked + patience_s
-                elif said:
-                    typer.echo(f"waiting: {_state(said, mountpoint)}", err=True)
-                least = said.size + said.changes
+                    deadline = polled + patience_s
+                elif unstored:
+                    typer.echo(f"waiting: {_state(unstored, mountpoint)}", err=True)
+                least = unstored.size + unstored.changes
         time.sleep(_POLL_S)
     return True
 
 
-def _waiting(mountpoint: Path, daemon: Daemon) -> str:
-    """Say what a daemon that does not end still has to store, why, and the way out."""
-    said = ask(daemon.directory)
-    if said is None:
+def _timeout_message(mountpoint: Path, daemon: Daemon) -> str:
+    """Return the error message for a daemon that is still storing data after the timeout."""
+    unstored = ask(daemon.directory)
+    if unstored is None:
         return (
-            f"{mountpoint} is unmounted, but process {daemon.pid} still stores what was "
-            f"written; see 'cfs status' and {daemon.directory / 'log'}"
+            f"{mountpoint} is unmounted, but process {daemon.pid} is still storing "
+            f"data; see 'cfs status' and {daemon.directory / 'log'}"
         )
     return (
-        f"{mountpoint} is unmounted, but not everything is stored. {_state(said, mountpoint)} "
-        f"Process {daemon.pid} goes on trying, and 'cfs umount {mountpoint}' waits for it"
+        f"{mountpoint} is unmounted, but not everything is stored. {_state(unstored, mountpoint)} "
+        f"Process {daemon.pid} keeps trying, and 'cfs umount {mountpoint}' waits for it"
     )
 
 
 def _end_by_force(mountpoint: Path, daemon: Daemon) -> None:
-    """Give a daemon a last chance to store everything; then end it. Raises what is lost."""
-    _stored(mountpoint, daemon, FORCED_S)
+    """Wait briefly for a daemon to store its data, then stop it. Raises CfsError on loss."""
+    _wait_until_stored(mountpoint, daemon, FORCED_S)
     if not processes.alive(daemon.pid):
         return
-    said = ask(daemon.directory, GIVE_UP)
+    unstored = ask(daemon.directory, GIVE_UP)
     deadline = time.monotonic() + FORCED_S
     while processes.alive(daemon.pid):
-        if said is None or time.monotonic() > deadline:
+        if unstored is None or time.monotonic() > deadline:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(daemon.pid, signal.SIGKILL)
         time.sleep(_POLL_S)
-    if said is None:
+    if unstored is None:
         raise CfsError(
-            f"{mountpoint} is unmounted, and what was not stored is lost; its process could not "
-            f"say what; see {daemon.directory / 'log'}"
+            f"{mountpoint} is unmounted, and any unstored data is lost; the daemon "
+            f"could not list the affected files; see {daemon.directory / 'log'}"
         )
-    if said:
-        raise CfsError(f"{mountpoint} is unmounted. Lost, as asked: {described(said, mountpoint)}")
+    if unstored:
+        raise CfsError(f"{mountpoint} is unmounted. Discarded: {described(unstored, mountpoint)}")
 
 
-def _judge_gone(mountpoint: Path, client: Path | None) -> None:
-    """Say what is known of a mount whose daemon had ended before. Raises CfsError."""
+def _check_earlier_exit(mountpoint: Path, client: Path | None) -> None:
+    """Raise CfsError unless the mount's daemon is known to have exited cleanly."""
     if client is not None and (client / processes.PID_FILE).exists():
         why = processes.failure(client)
         if why is None:
-            return  # it ended after it had stored everything
+            return  # the daemon stored everything before it exited
         raise CfsError(
             f"{mountpoint} is unmounted, but {_LOST}: its process was gone already ({why}); "
             f"see {client / 'log'}"

@@ -1,4 +1,4 @@
-"""`cfs up`: a whole cluster on this machine, mounted, tried; again: what is not running, started.
+"""`cfs up`: create or restart a single-machine cluster, mount it and test the mount.
 
 STATE/meta1..  STATE/storage1..   node directories
 STATE/admin    STATE/client       identities
@@ -46,20 +46,23 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 PLANNED_FILE = "planned"
-"""Lists the nodes that were asked for: a later run makes those that are missing, and no others."""
+"""File that lists the requested nodes, so that a later run creates only the missing ones."""
 READY_S = 60.0
 SETTLE_S = 5.0
-"""Nodes that were there before are given so long to be heard by a new leader."""
-HEARD_S = 20.0
-"""One that was started again is given so long to be heard or to end, on a busy machine."""
+"""How long to wait for existing nodes to send a heartbeat to a new leader."""
+HEARTBEAT_WAIT_S = 20.0
+"""How long to wait for a restarted node to send a heartbeat or exit."""
 LOG_FILE = "log/node.log"
 OUTPUT_FILE = "log/output.log"
 PORTS_FROM = 10_000
 LOCAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
-"""The ports that the kernel gives to connections going out."""
+"""The kernel's ephemeral port range."""
 NewestLevel = Annotated[
     bool,
-    typer.Option("--newest-level", help="Of a new cluster: faster fsync, and no older software."),
+    typer.Option(
+        "--newest-level",
+        help="Create the cluster at the newest feature level: faster fsync, but no downgrade.",
+    ),
 ]
 
 
@@ -67,7 +70,7 @@ def up(
     context: typer.Context,
     state: MakeHere = STATE,
     mountpoint: Annotated[
-        Path, typer.Option("--mount", help="Where to mount.", parser=Path)
+        Path, typer.Option("--mount", help="The mount point.", parser=Path)
     ] = Path("mnt"),
     metas: Annotated[
         int, typer.Option("--meta", help="Metadata nodes; the default is for a new cluster.")
@@ -76,46 +79,55 @@ def up(
         int, typer.Option("--storage", help="Storage nodes; the default is for a new cluster.")
     ] = 3,
     profile: Annotated[
-        str, typer.Option(help="Erasure profile; usual: 2+1, with six storage nodes 4+2.")
+        str,
+        typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes."),
     ] = "",
     shards: Annotated[
-        int | None, typer.Option(help=f"Shards of the namespace, fixed; usual: {SHARD_COUNT}.")
+        int | None, typer.Option(help=f"Metadata shards (permanent). Default: {SHARD_COUNT}.")
     ] = None,
     groups: Annotated[
-        int | None, typer.Option(help=f"Placement groups, fixed; usual: {PLACEMENT_COUNT}.")
+        int | None, typer.Option(help=f"Placement groups (permanent). Default: {PLACEMENT_COUNT}.")
     ] = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "local",
     follow: Annotated[
-        Path | None, typer.Option(help="File with an invitation of another site, to follow it.")
+        Path | None, typer.Option(help="Create a secondary site from this `cfs site invite` file.")
     ] = None,
     tried: Annotated[  # noqa: FBT002
-        bool, typer.Option("--trial/--no-trial", help="Write and read a megabyte to see it work.")
+        bool,
+        typer.Option("--trial/--no-trial", help="Test the mount by writing and reading 1 MiB."),
     ] = True,
     metrics: Annotated[  # noqa: FBT002
-        bool, typer.Option("--metrics", help="Answer /metrics everywhere; configure Prometheus.")
+        bool, typer.Option("--metrics", help="Serve /metrics and write a Prometheus configuration.")
     ] = False,
     as_json: Json = False,  # noqa: FBT002
     newest_level: NewestLevel = False,  # noqa: FBT002
 ) -> None:
-    """Start a cluster on this machine and mount it; continue one that is there."""
-    begun = (state / "admin" / FILE_NAME).exists()
-    wished = parse_profile(profile) if profile else profile_for(storages)
+    """Start a cluster on this machine and mount it.
+
+    Use this to try CFS, or for development. Running it again restarts any stopped processes and
+    keeps the data. For several machines, use `cfs cluster init`.
+    """
+    exists = (state / "admin" / FILE_NAME).exists()
+    requested = parse_profile(profile) if profile else profile_for(storages)
     _check_mount(state, mountpoint)
-    if not begun:
-        _check_counts(metas, storages, wished)
-        _create(state, wished, shards, groups, name, follow)
+    if not exists:
+        _check_counts(metas, storages, requested)
+        _create(state, requested, shards, groups, name, follow)
     elif follow is not None:
         _check_followed(state, follow)
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
-        metas, storages = _typed(context, "metas", metas), _typed(context, "storages", storages)
+        metas, storages = (
+            _explicit_count(context, "metas", metas),
+            _explicit_count(context, "storages", storages),
+        )
     wanted = _plan(state, metas, storages)
     present = _present(state, wanted)
-    addresses = _addresses(state) if metrics else Unwatched()
+    addresses = _addresses(state) if metrics else NoMetrics()
     since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
     failed = _start_all(state, present, addresses)
     for problem in failed.values():
-        if not begun:
+        if not exists:
             raise problem
         typer.echo(f"! {problem}", err=True)
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
@@ -126,19 +138,30 @@ def up(
     if not (state / "client" / FILE_NAME).exists():
         _join(state, "client", "client")
     _until_ready(state, new)
-    if newest_level and not begun:
+    if newest_level and not exists:
         raise_level(state / "admin")
     _mount(state, mountpoint, addresses)
-    found = _settled(state, stopped, since_ms)
-    told = trial(mountpoint) if tried and not found.map.follows else ""
+    status = _settled_status(state, stopped, since_ms)
+    test_result = trial(mountpoint) if tried and not status.map.follows else ""
     ended = _missing(state, [n for n in present + new if n[1] not in failed]).values()
-    doubts = [*unheeded(found.map, wished if profile else None, shards, groups), *map(str, ended)]
-    _report(found, state, mountpoint.absolute(), told, doubts, addresses.write(), as_json=as_json)
+    warnings = [
+        *unheeded(status.map, requested if profile else None, shards, groups),
+        *map(str, ended),
+    ]
+    _report(
+        status,
+        state,
+        mountpoint.absolute(),
+        test_result,
+        warnings,
+        addresses.write(),
+        as_json=as_json,
+    )
 
 
-def _mount(state: Path, mountpoint: Path, addresses: Addresses | Unwatched) -> None:
-    """Mount, unless a live mount is there."""
-    gone = is_gone(mountpoint)  # the new mount goes on top: nothing lands below meanwhile
+def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> None:
+    """Mount the cluster unless the mount point already has a live mount."""
+    gone = is_gone(mountpoint)  # mount on top of a dead mount, so no write reaches the local disk
     if not gone:
         mountpoint.mkdir(parents=True, exist_ok=True)
     if gone or device_of(resolved(mountpoint)) is None:
@@ -148,49 +171,58 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | Unwatched) -> N
 
 
 def _report(
-    found: Status, state: Path, mountpoint: Path, told: str, doubts: list[str], last: list[str], *,
+    status: Status,
+    state: Path,
+    mountpoint: Path,
+    test_result: str,
+    warnings: list[str],
+    last: list[str],
+    *,
     as_json: bool,
-) -> None:  # fmt: skip
-    """Show the cluster, where it is mounted, and how a trial went."""
+) -> None:
+    """Print the cluster status, the mount point and the smoke test result."""
     if not as_json:
-        show(found)
-    for line in doubts:
+        show(status)
+    for line in warnings:
         typer.echo(f"! {line}", err=True)
     lines = [
-        f"mounted at {mountpoint}", told, s3_beside.told(state).strip(),
-        f"look:  cfs status --dir {typed(state / 'admin')} --watch",
+        f"mounted at {mountpoint}", test_result, s3_beside.told(state).strip(),
+        f"check: cfs status --dir {typed(state / 'admin')} --watch",
         f"stop:  cfs down --state {typed(state)}", *last,
     ]  # fmt: skip
     report(
         "started", "\n".join(filter(None, lines)), as_json=as_json, mountpoint=mountpoint,
-        state=state.absolute(), health=found.health, problems=found.problems, trial=told,
+        state=state.absolute(), health=status.health, problems=status.problems, trial=test_result,
     )  # fmt: skip
 
 
 def unheeded(
-    known: ClusterMap, profile: Profile | None, shards: int | None, groups: int | None
+    cluster_map: ClusterMap, profile: Profile | None, shards: int | None, groups: int | None
 ) -> list[str]:
-    """Say which wishes a cluster that exists already does not heed, and what does."""
-    said = []
-    if profile not in (None, known.profile):
-        said.append(
-            f"the profile stays {known.profile.data}+{known.profile.parity}; change it with "
+    """Return a warning for each option that cannot be applied to an existing cluster."""
+    warnings = []
+    if profile not in (None, cluster_map.profile):
+        warnings.append(
+            "the profile stays "
+            f"{cluster_map.profile.data}+{cluster_map.profile.parity}; change it with "
             f"'cfs admin profile set {profile.data}+{profile.parity}'"
         )
-    for wish, there, what in (
-        (shards, known.shard_count, "shards"),
-        (groups, len(known.placement), "placement groups"),
+    for requested, actual, noun in (
+        (shards, cluster_map.shard_count, "shards"),
+        (groups, len(cluster_map.placement), "placement groups"),
     ):
-        if wish not in (None, there):
-            said.append(f"the cluster keeps its {there} {what}: they are fixed when it is made")
-    return said
+        if requested not in (None, actual):
+            warnings.append(
+                f"the cluster keeps its {actual} {noun}: the number is fixed at creation"
+            )
+    return warnings
 
 
 def _check_counts(metas: int, storages: int, profile: Profile) -> None:
-    """Refuse what could never get ready. Raises ConfigurationError."""
+    """Raise ConfigurationError if there are too few nodes for a working cluster."""
     if metas < 1 or storages < 1:
         raise ConfigurationError(
-            "a cluster needs more nodes; choose a metadata node and a storage node at least"
+            "a cluster needs more nodes; use at least one metadata node and one storage node"
         )
     if profile.total > storages:
         best = profile_for(storages)
@@ -201,22 +233,23 @@ def _check_counts(metas: int, storages: int, profile: Profile) -> None:
 
 
 def _check_followed(state: Path, invitation: Path) -> None:
-    """Refuse to have a cluster that is there follow another site than it does. Raises Refused."""
-    from cfs.cli.joining import read_token  # noqa: PLC0415 - for this alone
+    """Raise Refused unless the existing cluster is a secondary of the inviting site."""
+    from cfs.cli.joining import read_token  # noqa: PLC0415 - only --follow needs it
     from cfs.net.token import decode_token  # noqa: PLC0415
 
-    known = NodeDirectory(state / "meta1" / "site")
+    site_home = NodeDirectory(state / "meta1" / "site")
     wanted = decode_token(read_token("", invitation)).cluster_id
-    if not known.exists() or known.membership().cluster_id != wanted:
+    if not site_home.exists() or site_home.membership().cluster_id != wanted:
         raise Refused(
-            f"{state} holds a cluster that does not follow the one which {invitation} is of: a "
-            "site that follows is made new, so choose another --state, or leave --follow away"
+            f"{state} holds a cluster that is not a secondary of the site that issued "
+            f"{invitation}: a secondary must be a new cluster, so choose another "
+            "--state, or omit --follow"
         )
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
-    """Refuse a mount point that something else has, and a second one. Raises Refused."""
-    client = Path(os.path.abspath(state / "client"))  # noqa: PTH100 - as the daemon is found
+    """Raise Refused if another cluster uses the mount point, or ours is mounted elsewhere."""
+    client = Path(os.path.abspath(state / "client"))  # noqa: PTH100 - matches the daemon lookup
     if processes.running(client) is None:
         if device_of(resolved(mountpoint)) is not None and daemons(mountpoint):
             raise Refused(f"{mountpoint} is a mount of another cluster; choose another --mount")
@@ -224,19 +257,19 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
     mounted = [daemon.mountpoint for daemon in daemons_of(client)]
     if mounted and resolved(mountpoint) not in mounted:
         raise Refused(
-            f"this cluster is mounted at {mounted[0]} already: leave --mount away or name that, "
-            f"or first 'cfs umount {typed(mounted[0])}'"
+            f"this cluster is mounted at {mounted[0]} already: use that path with "
+            f"--mount, or first run 'cfs umount {typed(mounted[0])}'"
         )
 
 
-def _typed(context: typer.Context, parameter: str, count: int) -> int:
+def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
     """Return a count of nodes if the user gave it, and 0 for its default."""
     source = context.get_parameter_source(parameter)
     return 0 if source is None or source.name == "DEFAULT" else count
 
 
 def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
-    """Return role and name of the nodes to have, and note them. A count of 0 means as before."""
+    """Record and return the role and name of each planned node; a count of 0 keeps the plan."""
     file = state / PLANNED_FILE
     before = file.read_text().split() if file.exists() else []
     wanted: list[tuple[str, str]] = []
@@ -249,10 +282,10 @@ def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
 
 
 def _present(state: Path, wanted: list[tuple[str, str]]) -> list[tuple[str, str]]:
-    """List the nodes that exist already: those asked for, and others made before."""
-    found = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
-    names = [n for n in wanted if n[1] in found]
-    for name in sorted(found):
+    """List the nodes that already exist, whether or not this run requested them."""
+    existing = {p.parent.name for p in state.glob(f"*/{FILE_NAME}")}
+    names = [n for n in wanted if n[1] in existing]
+    for name in sorted(existing):
         role = name.rstrip("0123456789")
         if role in ("meta", "storage") and (role, name) not in names:
             names.append((role, name))
@@ -282,8 +315,8 @@ def _join(state: Path, role: str, name: str) -> None:
     )  # fmt: skip
 
 
-class Unwatched:
-    """In the place of `Addresses` when nobody asks for metrics."""
+class NoMetrics:
+    """A no-op replacement for `Addresses`, used without --metrics."""
 
     def choose(self, names: Iterable[str]) -> dict[str, str]:
         """See `Addresses.choose`."""
@@ -296,18 +329,18 @@ class Unwatched:
 
 
 def _addresses(state: Path) -> Addresses:
-    """Give where processes answer `/metrics`; only who asks for that imports it."""
+    """Return the allocator of metrics addresses, importing its module on demand."""
     module = importlib.import_module("cfs.cli.up_metrics")
-    made: Addresses = module.Addresses(state, free_port)
-    return made
+    addresses: Addresses = module.Addresses(state, free_port)
+    return addresses
 
 
 def _start_all(
-    state: Path, nodes: list[tuple[str, str]], addresses: Addresses | Unwatched
+    state: Path, nodes: list[tuple[str, str]], addresses: Addresses | NoMetrics
 ) -> dict[str, processes.ProcessError]:
-    """Start those that do not run, all at once: most of a start is Python reading its modules.
+    """Start the stopped nodes in parallel, since most of a start is import time.
 
-    Give what kept some from it, by name: a cluster that was there can do without them.
+    Returns the errors by node name, because an existing cluster may work without those nodes.
     """
     listen = addresses.choose(name for _, name in nodes)
 
@@ -326,68 +359,68 @@ def _start_all(
 
 
 def _missing(state: Path, nodes: list[tuple[str, str]]) -> dict[str, processes.ProcessError]:
-    """Give those that do not run, by name, with the last thing they said."""
+    """Return an error with the last output line for each node that is not running."""
     outputs = {n: state / n / OUTPUT_FILE for _, n in nodes if processes.running(state / n) is None}
     return {
         name: processes.ProcessError(
-            f"{name} does not run; {output} ends with: {processes.last_line(output)}"
+            f"{name} is not running; {output} ends with: {processes.last_line(output)}"
         )
         for name, output in outputs.items()
     }
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
-    """Wait until the cluster serves, and all of it when there are `new` nodes.
+    """Wait until the cluster is available, or fully healthy if there are `new` nodes.
 
-    Raises ProcessError when one of those ended.
+    Raises ProcessError if a new node exits.
     """
     deadline = time.monotonic() + READY_S
-    problem = "no answer"
+    problem = "no response"
     while time.monotonic() < deadline:
         for ended in _missing(state, new).values():
             raise ended
         try:
-            found = fetch(state / "admin", timeout_s=5)
+            status = fetch(state / "admin", timeout_s=5)
         except CfsError as error:
             problem = str(error)
             continue
-        if found.health == "ok" or (not new and found.health != "down"):
+        if status.health == "ok" or (not new and status.health != "down"):
             return
-        problem = "; ".join(found.problems)
+        problem = "; ".join(status.problems)
         time.sleep(0.2)
     raise DeadlineExceeded(f"the cluster is not ready: {problem}; see {state}/*/log")
 
 
-def _settled(state: Path, started: Collection[str], since_ms: int) -> Status:
-    """Give the status when all is well, or what it is after `SETTLE_S`.
+def _settled_status(state: Path, started: Collection[str], since_ms: int) -> Status:
+    """Return the cluster status once it is healthy, or at the latest after `SETTLE_S`.
 
-    But not before each of those `started` has ended or been heard: for a while the cluster takes
-    the last heartbeat of a node's earlier process for a sign of life.
+    First waits for each `started` node to exit or send a heartbeat, because the cluster briefly
+    counts the last heartbeat of a node's previous process as a sign of life.
     """
     began = time.monotonic()
     while True:
         try:
-            found = fetch(state / "admin", timeout_s=5)
-        except CfsError:  # the machine has much to do: what serves was seen to
+            status = fetch(state / "admin", timeout_s=5)
+        except CfsError:  # the cluster was available a moment ago, so the machine is just busy
             if time.monotonic() > began + READY_S:
                 raise
             continue
-        heard = {n.name for n in found.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
+        heard = {n.name for n in status.nodes if n.heartbeat and n.heartbeat.started_ms >= since_ms}
         awaited = any(name not in heard and processes.running(state / name) for name in started)
-        if found.health == "ok" and not awaited:
-            return found
-        if time.monotonic() >= began + (HEARD_S if awaited else SETTLE_S):
-            return found
+        if status.health == "ok" and not awaited:
+            return status
+        if time.monotonic() >= began + (HEARTBEAT_WAIT_S if awaited else SETTLE_S):
+            return status
         time.sleep(0.2)
 
 
 def _ports(state: Path) -> set[int]:
-    """Give the ports of the nodes that are there; those that do not run yet hold none."""
+    """Return the ports configured for the existing nodes, running or not."""
     return {configuration_of(file.parent).node.port for file in state.glob(f"*/{FILE_NAME}")}
 
 
 def free_port(taken: Collection[int] = ()) -> int:
-    """Find a port for a node to keep: none that a connection going out may have when it starts."""
+    """Find a free port outside the ephemeral range, so that a node can keep it."""
     first_local = int(LOCAL_PORTS.read_text().split()[0])
     ports = range(PORTS_FROM, first_local) or range(PORTS_FROM, 1 << 16)
     for port in random.sample(ports, min(100, len(ports))):

@@ -1,4 +1,4 @@
-"""`cfs admin upgrade`: where an upgrade stands, and its last step, after which none leads back."""
+"""`cfs admin upgrade`: show the progress of an upgrade, and raise the feature level."""
 
 from __future__ import annotations
 
@@ -14,54 +14,62 @@ from cfs.cli.output.report import Json
 from cfs.cli.waiting import ask_while
 from cfs.core.api import admin
 
-app = typer.Typer(help="See where an upgrade stands, and finish it.", no_args_is_help=True)
+app = typer.Typer(help="Check and finish a rolling upgrade.", no_args_is_help=True)
 
 STARTING_S = 15.0
-"""A node that is not heard of may just have been started: systemd returns before it serves."""
-TAKEN_ON_S = 30.0
+"""How long to wait for offline nodes, which may have just been restarted."""
+ADOPT_S = 30.0
 
 
 @app.command()
 def status(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
-    """Show the cluster's level, and who keeps it from rising."""
+    """Show the feature level and the members that still need upgrading."""
     _show(ask_admin(directory, admin.UpgradeStatus()), as_json=as_json)
 
 
 @app.command()
 def finish(
     directory: Directory = ADMIN,
-    shut_out: Annotated[  # noqa: FBT002 - an option
-        bool, typer.Option("--shut-out", help="Even if mounts still run older software.")
+    shut_out: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option("--shut-out", help="Proceed even if that evicts mounts with older software."),
     ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Let the cluster write what only the new software reads. There is no way back.
+    """Finish an upgrade by raising the feature level.
 
-    From then on older software is refused. Refused while a node runs it, or is away.
+    Run this once every machine has the new release. It cannot be undone: the cluster starts writing
+    new formats and rejects older software, so rollback is no longer possible. It is refused while a
+    node is offline or runs an older release.
     """
     _show(raise_level(directory, shut_out=shut_out), as_json=as_json)
 
 
 def raise_level(directory: Path, *, shut_out: bool = False) -> admin.Standing:
-    """Raise the level, and wait for a while until every node is at it. Raises Refused."""
-    standing = partial(ask_admin, directory, admin.UpgradeStatus())
-    ask_while(standing, lambda found: bool(found.away) and found.level < found.newest, STARTING_S)
+    """Raise the feature level, and wait briefly for all nodes to adopt it. Raises Refused."""
+    fetch_state = partial(ask_admin, directory, admin.UpgradeStatus())
+    ask_while(
+        fetch_state, lambda state: bool(state.away) and state.level < state.newest, STARTING_S
+    )
     ask_admin(directory, admin.UpgradeFinish(shut_out=shut_out))
-    return ask_while(standing, lambda found: bool(found.behind), TAKEN_ON_S)
+    return ask_while(fetch_state, lambda state: bool(state.behind), ADOPT_S)
 
 
-def _show(found: admin.Standing, *, as_json: bool) -> None:
+def _show(state: admin.Standing, *, as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps(admin.plain(found), indent=2))
+        typer.echo(json.dumps(admin.plain(state), indent=2))
         return
-    typer.echo(f"the cluster is at level {found.level}, this software runs up to {found.newest}")
-    for said, names in (
-        ("older software, to be upgraded", found.older),
-        ("mounts with older software (cfs remount DIR there)", found.mounts),
-        ("not heard of", found.away),
-        ("not at this level yet", found.behind),
+    typer.echo(
+        f"the cluster is at feature level {state.level}; this software supports up to "
+        f"{state.newest}"
+    )
+    for label, names in (
+        ("older software, to be upgraded", state.older),
+        ("mounts with older software (cfs remount DIR there)", state.mounts),
+        ("offline", state.away),
+        ("not at this level yet", state.behind),
     ):
         if names:
-            typer.echo(f"{said}: {', '.join(names)}")
-    if found.level < found.newest:
-        typer.echo("going back is possible until: cfs admin upgrade finish")
+            typer.echo(f"{label}: {', '.join(names)}")
+    if state.level < state.newest:
+        typer.echo("rollback is possible until you run: cfs admin upgrade finish")

@@ -1,4 +1,4 @@
-"""How far a command is that does its work itself, shown as jobs are: bar, rate, estimate."""
+"""Progress display for commands that do their work locally instead of in a cluster job."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from cfs.cli.commands.jobs import Bar, print_event
 from cfs.core.api.admin import Job
 
 EVERY_S = 0.5
-_TOLD = (
+_EVENT_FIELDS = (
     "id", "kind", "state", "done", "total", "unit", "findings", "message", "last_error", "speed",
     "eta_s",
 )  # fmt: skip
-"""What programs are told of a job that is none of the cluster's."""
+"""The job fields included in the JSON progress events of local work."""
 
 
 class Meter:
-    """Counts, and shows now and then; ends with the `with` it is used in."""
+    """A context manager that counts completed work and periodically displays progress."""
 
     def __init__(self, kind: str, *, unit: str, total: int = 0, as_json: bool = False) -> None:
-        """`total` 0: not known."""
+        """Create a progress meter; a `total` of 0 means that the total is unknown."""
         self._kind, self._unit, self._total = kind, unit, total
         self.done = 0
-        """What is counted as done."""
+        """The units of work completed so far."""
         self._message = ""
         self._bar = None if as_json else Bar(stderr=True)
         self._began = self._shown = time.monotonic()
 
     def __enter__(self) -> Self:
-        self._tell("running")
+        self._display("running")
         return self
 
     def __exit__(
@@ -38,20 +38,20 @@ class Meter:
         trace: TracebackType | None,
     ) -> None:  # fmt: skip
         self._message = ""
-        self._tell("done" if error is None else "failed")
+        self._display("done" if error is None else "failed")
         if self._bar is not None:
             self._bar.stop()
 
     def advance(self, count: int, message: str = "") -> None:
-        """Count work as done; `message`: what it is."""
+        """Add `count` units of completed work; `message` describes the current step."""
         self.done += count
         self._message = message or self._message
         now = time.monotonic()
         if now - self._shown >= EVERY_S:
             self._shown = now
-            self._tell("running")
+            self._display("running")
 
-    def _tell(self, state: str) -> None:
+    def _display(self, state: str) -> None:
         speed = self.done / max(0.001, time.monotonic() - self._began)
         left = max(0, self._total - self.done)
         job = Job(
@@ -63,4 +63,4 @@ class Meter:
         if self._bar is not None:
             self._bar(job)
         else:
-            print_event(job, _TOLD)
+            print_event(job, _EVENT_FIELDS)

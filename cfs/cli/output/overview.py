@@ -1,11 +1,11 @@
-"""The status as people see it, on a terminal of any width.
+"""Lays out the cluster status for a terminal of any width.
 
-A name, a figure or its unit is never cut: what does not fit is left out as a whole column, the
-least needed first, and what is wrong stands in sentences below, wrapped. Of a large cluster a
-terminal shows the nodes that need attention, and counts the others. Where there is no terminal
-everything is there, a line each, for other programs to search.
+Names, numbers and units are never truncated. Columns that do not fit are dropped, least important
+first, and problems are printed below as wrapped sentences. For a large cluster, a terminal shows
+the nodes that need attention and counts the rest. Redirected output is complete, with one line per
+item, so that it can be searched.
 
-What comes from the cluster (names, notes, errors) is shown as `cfs.cli.output.screen` has it.
+Text from the cluster (names, notes, errors) is escaped by `cfs.cli.output.screen`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from cfs.core import levels
 from cfs.core.api.root import NodeStatus, Status, WorkerStatus
 
 UNBOUNDED = 100_000
-"""Columns where there is no terminal."""
+"""The output width when standard output is not a terminal."""
 ROWS_MAX = 40
-"""Nodes that a terminal shows."""
+"""Maximum number of nodes shown on a terminal."""
 SILENT_MS = 3000
 BEHIND = 100
 _COLOURS = {"ok": "green", "degraded": "yellow", "in": "green", "joining": "cyan"}
@@ -43,90 +43,94 @@ _DATA_COLUMNS = {
 _DATA_LEAST_NEEDED = ("compressed", "deduplicated", "logical", "capacity")
 
 
-def show(found: Status) -> None:
+def show(status: Status) -> None:
     """Print the status."""
     console = Console(wide=UNBOUNDED)
-    console.print(Overview(found, rows_max=ROWS_MAX if console.is_terminal else UNBOUNDED))
+    console.print(Overview(status, rows_max=ROWS_MAX if console.is_terminal else UNBOUNDED))
 
 
 class Overview:
-    """A status that rich can print; it is laid out for the width it is printed in."""
+    """A rich renderable of the cluster status that adapts to the available width."""
 
-    def __init__(self, found: Status, *, rows_max: int = ROWS_MAX) -> None:
-        self._found = found
+    def __init__(self, status: Status, *, rows_max: int = ROWS_MAX) -> None:
+        self._status = status
         self._rows_max = rows_max
 
     def __rich_console__(
         self, _console: object, options: ConsoleOptions
     ) -> Iterator[RenderableType]:
-        """Lay it out; see `rich.protocol`."""
-        found = self._found
-        yield _head(found, options.max_width)
-        if (survives := _survives(found)) is not None:
+        """Render the status; see `rich.protocol`."""
+        status = self._status
+        yield _head(status, options.max_width)
+        if (survives := _survives(status)) is not None:
             yield survives
-        if found.site:
-            yield Text(one_line(found.site))
-        rows = [_cells(node, domain) for node, domain in with_domains(found)]
-        shown, more = _chosen(found.nodes, rows, self._rows_max)
+        if status.site:
+            yield Text(one_line(status.site))
+        rows = [_cells(node, domain) for node, domain in with_domains(status)]
+        shown, more = _select_rows(status.nodes, rows, self._rows_max)
         yield from _nodes(shown, options.max_width)
         yield from more
-        bytes_ = totals(found)
-        figures = {c: size(bytes_[key]) for c, key in _DATA_COLUMNS.items()}
-        yield _table([figures], _fitting([figures], options.max_width, _DATA_LEAST_NEEDED))
+        bytes_ = totals(status)
+        sizes = {c: size(bytes_[key]) for c, key in _DATA_COLUMNS.items()}
+        yield _table([sizes], _fitting([sizes], options.max_width, _DATA_LEAST_NEEDED))
         yield Text(
-            f"apart: {bytes_['inodes']} inodes, {size(bytes_['inline'])} inline until packed, "
+            f"other: {bytes_['inodes']} inodes, {size(bytes_['inline'])} inline until packed, "
             f"metadata {size(bytes_['meta_state'])}, logs {size(bytes_['meta_logs'])}, "
             f"indexes {size(bytes_['store_indexes'])}"
         )
-        yield from (styled(f"! {one_line(problem)}", "yellow") for problem in found.problems)
+        yield from (styled(f"! {one_line(problem)}", "yellow") for problem in status.problems)
         yield from (
-            styled(one_line(f"worker {w.name} on {w.node}: {_doing(w)}"), "")
-            for w in found.workers
+            styled(one_line(f"worker {w.name} on {w.node}: {_activity(w)}"), "")
+            for w in status.workers
             if w.last_error or w.state not in {"idle", "watching"}
         )
 
 
-def _head(found: Status, width: int) -> Text:
-    """Name the cluster and its health; what else there is room for in one line."""
+def _head(status: Status, width: int) -> Text:
+    """Return the headline: cluster name, health, and as many details as fit."""
     head = Text.assemble(
-        "cluster ", (one_line(found.map.name), "bold"),
-        "  health ", (found.health, f"bold {_COLOURS.get(found.health, 'red')}"),
+        "cluster ", (one_line(status.map.name), "bold"),
+        "  health ", (status.health, f"bold {_COLOURS.get(status.health, 'red')}"),
     )  # fmt: skip
-    profile = found.map.profile
+    profile = status.map.profile
     for more in (
-        f"  profile {profile.data}+{profile.parity}", f"  {found.map.shard_count} shards",
-        f"  epoch {found.map.epoch}  level {found.map.level} of {levels.newest()}",
+        f"  profile {profile.data}+{profile.parity}", f"  {status.map.shard_count} shards",
+        f"  epoch {status.map.epoch}  level {status.map.level} of {levels.newest()}",
     ):  # fmt: skip
         if head.cell_len + len(more) <= width:
             head.append(more)
     return head
 
 
-def _doing(worker: WorkerStatus) -> str:
+def _activity(worker: WorkerStatus) -> str:
     return "; ".join(filter(None, (worker.state, worker.progress, worker.last_error)))
 
 
-def _survives(found: Status) -> Text | None:
-    """Say what may still be lost; None: the leader does not tell."""
-    if found.survives is None or found.meta_survives is None:
+def _survives(status: Status) -> Text | None:
+    """Describe how many more node failures are survivable; None if the leader omits that."""
+    if status.survives is None or status.meta_survives is None:
         return None
-    if found.survives < 0:
-        return Text("more storage nodes are missing than all data survives", style="red")
+    if status.survives < 0:
+        return Text("more storage nodes are offline than the redundancy covers", style="red")
     return Text(
-        f"can lose {_count(found.survives, 'storage node')} and "
-        f"{_count(found.meta_survives, 'metadata node')} now",
-        style="" if found.survives else "yellow",
+        f"can lose {_count(status.survives, 'storage node')} and "
+        f"{_count(status.meta_survives, 'metadata node')} now",
+        style="" if status.survives else "yellow",
     )
 
 
-def _count(count: int, what: str) -> str:
-    return f"{count or 'no'} {what}" + "s" * (count > 1)
+def _count(count: int, noun: str) -> str:
+    return f"{count or 'no'} {noun}" + "s" * (count > 1)
 
 
 def _cells(node: NodeStatus, domain: str) -> dict[str, str]:
-    beat = node.heartbeat
-    store = beat.store if beat else None
-    leads = str(sum(g.role == "leader" for g in beat.groups)) if beat and beat.groups else ""
+    heartbeat = node.heartbeat
+    store = heartbeat.store if heartbeat else None
+    leads = (
+        str(sum(g.role == "leader" for g in heartbeat.groups))
+        if heartbeat and heartbeat.groups
+        else ""
+    )
     return {
         "node": one_line(node.name),
         "domain": one_line(domain) if domain != node.name else "",
@@ -136,17 +140,17 @@ def _cells(node: NodeStatus, domain: str) -> dict[str, str]:
         "leads": leads,
         "free": size(store.free) if store else "",
         "stored": size(store.allocated) if store else "",
-        "memory": size(beat.rss_anon) if beat else "",
+        "memory": size(heartbeat.rss_anon) if heartbeat else "",
         "note": one_line("; ".join(_notes(node))),
     }
 
 
 def _notes(node: NodeStatus) -> list[str]:
-    beat = node.heartbeat
-    notes = list(beat.store.warnings) if beat and beat.store else []
-    behind = max((g.committed - g.applied for g in beat.groups), default=0) if beat else 0
+    heartbeat = node.heartbeat
+    notes = list(heartbeat.store.warnings) if heartbeat and heartbeat.store else []
+    behind = max((g.committed - g.applied for g in heartbeat.groups), default=0) if heartbeat else 0
     if node.seen_ms_ago is None:
-        notes.append("not heard of yet")
+        notes.append("no heartbeat yet")
     elif node.seen_ms_ago > SILENT_MS:
         notes.append(f"silent for {node.seen_ms_ago // 1000} s")
     if behind > BEHIND:
@@ -154,35 +158,35 @@ def _notes(node: NodeStatus) -> list[str]:
     return notes
 
 
-def _chosen(
+def _select_rows(
     nodes: Sequence[NodeStatus], rows: list[dict[str, str]], rows_max: int
 ) -> tuple[list[dict[str, str]], list[Text]]:
-    """Give the rows to show: all, or those that need attention; and a word on the others."""
+    """Select the node rows to show, preferring unhealthy nodes, and summarise the rest."""
     if len(rows) <= rows_max:
         return rows, []
-    wanting = [row for row in rows if row["state"] != "in" or row["note"]]
-    shown = (wanting or rows)[:rows_max]
+    unhealthy = [row for row in rows if row["state"] != "in" or row["note"]]
+    shown = (unhealthy or rows)[:rows_max]
     kept = {id(row) for row in shown}
     others = [n for n, row in zip(nodes, rows, strict=True) if id(row) not in kept]
     counts: dict[tuple[str, str], int] = {}
     for node in others:
         counts[node.role, node.state] = counts.get((node.role, node.state), 0) + 1
-    said = ", ".join(f"{count} {role} {state}" for (role, state), count in counts.items())
-    return shown, [Text(f"and {len(others)} more nodes ({said}): all are in cfs status | less")]
+    message = ", ".join(f"{count} {role} {state}" for (role, state), count in counts.items())
+    return shown, [Text(f"and {len(others)} more nodes ({message}): all are in cfs status | less")]
 
 
 def _nodes(rows: list[dict[str, str]], width: int) -> Iterator[RenderableType]:
-    """Lay out the nodes; notes that have no room beside them follow as lines."""
+    """Render the node table, moving the notes below it if they do not fit."""
     columns = [c for c in _NODE_COLUMNS if c in ("node", "state") or any(row[c] for row in rows)]
-    apart = "note" in columns and _width(rows, columns) > width
-    if apart:
+    notes_below = "note" in columns and _width(rows, columns) > width
+    if notes_below:
         columns.remove("note")
     columns = _fitting(rows, width, _LEAST_NEEDED, columns)
     if _width(rows, columns) <= width:
         yield _table(rows, columns)
     else:  # names as long as the terminal is wide
         yield from (Text(f"{row['node']}: {row['state']}") for row in rows)
-    if apart:
+    if notes_below:
         yield from (Text(f"{row['node']}: {row['note']}") for row in rows if row["note"])
 
 
@@ -190,7 +194,7 @@ def _fitting(
     rows: Sequence[Mapping[str, str]], width: int, least_needed: Iterable[str],
     columns: Iterable[str] = (),
 ) -> list[str]:  # fmt: skip
-    """Leave columns out, the least needed first, until the others fit."""
+    """Return the columns that fit the width, dropping the least important first."""
     left = list(columns or rows[0])
     for column in least_needed:
         if _width(rows, left) <= width:
@@ -201,7 +205,7 @@ def _fitting(
 
 
 def _width(rows: Sequence[Mapping[str, str]], columns: Iterable[str]) -> int:
-    """Give how wide a table is: three blanks lie between columns, one at each side."""
+    """Return a table's width, with three spaces between columns and one at each side."""
     return sum(3 + max(map(cell_len, chain([c], (row[c] for row in rows)))) for c in columns) - 1
 
 

@@ -1,4 +1,4 @@
-"""Shows where data lies and where it would go: plans of a rebalance, failure domains."""
+"""Prints rebalance plans and the fault tolerance of failure domains."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ from cfs.core.api.admin import Plan
 WIDTH = 140
 Domain = Annotated[
     str,
-    typer.Option(help="What it fails with, largest unit first: zone1/rack2/host3; usual: its name"),
+    typer.Option(
+        help="Failure domain, such as zone1/rack2/host3. A new node defaults to its name."
+    ),
 ]
 
 
 def show_plan(plan: Plan) -> None:
-    """Print what a rebalance moves, by node, and what may fail afterwards."""
+    """Print a rebalance plan by node, and the resulting fault tolerance."""
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("node", "domain", "groups now", "groups then"):
+    for column in ("node", "domain", "groups now", "groups after"):
         table.add_column(column, justify="right" if column.startswith("groups") else "left")
     for node in plan.nodes:
         table.add_row(node.name, node.domain, str(node.now), str(node.then))
     console = Console(width=WIDTH)
     console.print(table)
     if plan.crowded:
-        console.print(f"{plan.crowded} groups are spread over fewer units than there are")
+        console.print(f"{plan.crowded} groups span fewer failure domains than they could")
     if plan.moves:
         console.print(f"{len(plan.moves)} group members move, about {size(plan.bytes)}")
     else:
-        console.print("every node has its share: nothing moves")
+        console.print("the cluster is balanced: nothing moves")
     for line in exposed(plan.levels, plan.parity):
         console.print(line)
 
 
 def exposed(levels: Sequence[tuple[int, str, int]], parity: int) -> list[str]:
-    """Say of each level of failure domains whether the loss of a unit is survived.
+    """Describe, for each failure domain level, whether losing one domain is survivable.
 
-    `levels`: from `domains.exposure`. Nothing to say where there is one level.
+    `levels` comes from `domains.exposure`. A flat topology yields no lines.
     """
     if len(levels) < 2:
         return []

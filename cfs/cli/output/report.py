@@ -1,9 +1,8 @@
-"""What a command tells of what it did: a sentence for people, an event for programs.
+"""Prints a command's result as a sentence, or with `--json` as an event.
 
-With `--json` an event is a JSON object, one a line: `event` says what was done, and the others to
-what, named as in the lists of `cfs`. Jobs are followed by the same (`cfs.cli.commands.jobs`). A failure is
-an object, too, the last line of standard error: `error` is what people read, `exit_code` how the
-command ends.
+An event is a JSON object on one line. `event` names the action, and the other fields use the same
+names as the listings of `cfs`. Job progress has the same form (`cfs.cli.commands.jobs`). A failure
+is an object on the last line of standard error, with the message in `error`, and `exit_code`.
 """
 
 from __future__ import annotations
@@ -17,24 +16,24 @@ import typer
 
 from cfs.cli.output.screen import one_line
 
-Json = Annotated[bool, typer.Option("--json", help="For programs.")]
-Events = Annotated[bool, typer.Option("--json", help="For programs: events, one a line.")]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+Events = Annotated[bool, typer.Option("--json", help="Print JSON events, one per line.")]
 
 
-def report(event: str, sentence: str, *, as_json: bool, **about: Any) -> None:
-    """Say what was done; an empty sentence is for commands that are silent when all is well."""
+def report(event: str, sentence: str, *, as_json: bool, **fields: Any) -> None:
+    """Print a command's result as text or as a JSON event; an empty sentence prints no text."""
     if as_json:
-        typer.echo(json.dumps({"event": event, **about}, default=str))
+        typer.echo(json.dumps({"event": event, **fields}, default=str))
     elif sentence:
         typer.echo(sentence)
 
 
 def report_failure(error: object, exit_code: int, *, as_json: bool) -> None:
-    """Say why the command ends."""
-    said = json.dumps({"error": str(error), "exit_code": exit_code})
-    typer.echo(said if as_json else f"cfs: {one_line(error)}", err=True)
+    """Print a command's error to standard error, as text or JSON."""
+    encoded = json.dumps({"error": str(error), "exit_code": exit_code})
+    typer.echo(encoded if as_json else f"cfs: {one_line(error)}", err=True)
 
 
 def for_programs() -> bool:
-    """Tell whether this process was started with `--json`."""
+    """Return whether this process was started with `--json`."""
     return "--json" in takewhile(lambda word: word != "--", sys.argv[1:])

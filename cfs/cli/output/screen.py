@@ -1,17 +1,15 @@
-r"""What commands print: the text of users and of the cluster is shown as it is, and steers nothing.
+r"""Escapes command output, so that untrusted text cannot control the terminal.
 
-A name may hold anything but `/` and NUL: brackets that rich would take for markup, escape sequences
-that a terminal would obey, line breaks, bytes that are not UTF-8. Whatever a command prints goes
-through here:
+A file name may contain anything but `/` and NUL: brackets that look like rich markup, terminal
+escape sequences, line breaks, or invalid UTF-8. All output therefore goes through this module:
 
-* `Console` prints tables and lines of rich; strings in them are no markup. Colours are given to
-  `styled`, never written into a string.
-* `guard` puts a `Screen` before standard output and error, for `typer.echo`, `print` and logs.
-* `one_line` is for a name within a line: a line break in it is escaped, too. `typed` is for a path
-  in a command that is proposed.
+* `Console` prints rich tables and lines, with markup disabled. Use `styled` for colours.
+* `guard` wraps standard output and error in a `Screen`, for `typer.echo`, `print` and logs.
+* `one_line` also escapes line breaks, for a name within a line. `typed` quotes a path for a
+  suggested command.
 
-Escapes look as in Python and C: `\x1b`, `\n`; a byte that is not UTF-8 is `\xff`. `--json` gives
-exact names.
+Escapes follow Python and C: `\x1b`, `\n`, and `\xff` for a non-UTF-8 byte. `--json` prints exact
+names.
 """
 
 from __future__ import annotations
@@ -30,24 +28,24 @@ from rich.text import Text
 _BYTES = "cfs-bytes"
 """Name of the codecs' error handler that shows bytes which are not UTF-8."""
 _BIDIRECTIONAL = "\u202a-\u202e\u2066-\u2069"
-"""They make a terminal show text in another order than it has."""
-_STEERING = re.compile(f"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff{_BIDIRECTIONAL}]")
+"""Unicode bidirectional controls, which make a terminal reorder text."""
+_CONTROL = re.compile(f"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff{_BIDIRECTIONAL}]")
 _BREAKING = re.compile(f"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff{_BIDIRECTIONAL}]")
 _NAMED = {"\t": "\\t", "\n": "\\n", "\r": "\\r"}
 
 
 def harmless(text: str) -> str:
-    """Escape what a terminal would obey; line breaks and tabs stay."""
-    return _STEERING.sub(_escaped, text)
+    """Escape terminal control characters, except line breaks and tabs."""
+    return _CONTROL.sub(_escaped, text)
 
 
 def one_line(text: object) -> str:
-    """Escape what a terminal would obey and what would end the line; for names, paths, errors."""
+    """Escape terminal control characters and line breaks in a name, path or error."""
     return _BREAKING.sub(_escaped, str(text))
 
 
 def typed(path: object) -> str:
-    """Give a path as a person types it in a shell, for commands that are proposed."""
+    """Quote a path for the shell, for use in a suggested command."""
     text = str(path)
     if one_line(text) == text:
         return shlex.quote(text)
@@ -56,12 +54,12 @@ def typed(path: object) -> str:
 
 
 def styled(text: object, style: str) -> Text:
-    """Give text a colour; nothing in it is markup."""
+    """Return escaped text with a rich style, without interpreting markup."""
     return Text(harmless(str(text)), style=style)
 
 
 class Console(rich.console.Console):
-    """Prints for people. `wide`: columns where there is no terminal, else cut at 80."""
+    """A rich console without markup; `wide` replaces the width of 80 for redirected output."""
 
     def __init__(self, *, wide: int | None = None, width: int | None = None, **more: Any) -> None:
         super().__init__(width=width, markup=False, emoji=False, **more)
@@ -69,12 +67,12 @@ class Console(rich.console.Console):
             self.width = wide
 
     def render_str(self, text: str, **options: Any) -> Text:
-        """Make a string what is printed, as it is; rich asks for markup by `options`, in vain."""
+        """Render a string literally, even if `options` request markup."""
         return super().render_str(harmless(text), **{**options, "markup": False, "emoji": False})
 
 
 class Screen(FileProxy):
-    """A text stream on which nothing but rich can steer a terminal.
+    """A text stream that escapes control characters in all output except rich's own.
 
     Rich writes to `rich_proxied_file` instead, and puts no proxy of its own before a `FileProxy`.
     """
@@ -85,53 +83,53 @@ class Screen(FileProxy):
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
-        """See `io.TextIOBase`; typer looks at it."""
+        """The encoding of the wrapped stream, which typer inspects."""
         return self._file.encoding
 
     @property
     def errors(self) -> str | None:  # type: ignore[override]
-        """See `io.TextIOBase`; typer looks at it."""
+        """The encoding error handler of the wrapped stream, which typer inspects."""
         return self._file.errors
 
     def write(self, text: str) -> int:
-        """Write text, harmless."""
+        """Write text with control characters escaped."""
         self._file.write(harmless(text))
         return len(text)
 
     def flush(self) -> None:
-        """Hand over what was written."""
+        """Flush the wrapped stream."""
         self._file.flush()
 
     def writable(self) -> bool:
-        """Tell that it can be written to: `io.IOBase` says no."""
+        """Report the stream as writable, unlike the `io.IOBase` default."""
         return True
 
 
 def guard() -> None:
-    """Put a `Screen` before standard output and error of this process."""
+    """Wrap standard output and error so that control characters are escaped."""
     codecs.register_error(_BYTES, _show_bytes)
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None or isinstance(stream, Screen):
             continue
-        with contextlib.suppress(AttributeError):  # a test's own
+        with contextlib.suppress(AttributeError):  # a test's replacement stream
             stream.reconfigure(errors=_BYTES)
         setattr(sys, name, Screen(stream))
 
 
 def _escaped(match: re.Match[str]) -> str:
-    return _shown(match[0])
+    return _escape_character(match[0])
 
 
-def _shown(character: str) -> str:
-    """Give the escape of a character."""
+def _escape_character(character: str) -> str:
+    """Return the backslash escape for a character."""
     number = ord(character)
-    if 0xDC80 <= number <= 0xDCFF:  # os.fsdecode keeps a byte so
+    if 0xDC80 <= number <= 0xDCFF:  # a raw byte, as os.fsdecode represents it
         return f"\\x{number - 0xDC00:02x}"
     return _NAMED.get(character) or (f"\\x{number:02x}" if number < 0x100 else f"\\u{number:04x}")
 
 
 def _show_bytes(error: UnicodeError) -> tuple[str, int]:
-    """Show what the encoding of a stream has no bytes for."""
+    """Escape the characters that the stream's encoding cannot represent."""
     assert isinstance(error, UnicodeEncodeError)
-    return "".join(map(_shown, error.object[error.start : error.end])), error.end
+    return "".join(map(_escape_character, error.object[error.start : error.end])), error.end

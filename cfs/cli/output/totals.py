@@ -1,4 +1,4 @@
-"""What a status sums up to, and bytes as people read them: for every command that shows either."""
+"""Cluster-wide totals from a status, and human-readable sizes."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from cfs.core.api.store import StoreStat
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB")
 
 
-def totals(found: Status) -> dict[str, int]:
-    """Sum what the storage nodes and shards report. Bytes."""
-    stores = [n.heartbeat.store for n in found.nodes if n.heartbeat and n.heartbeat.store]
-    metas = [n.heartbeat for n in found.nodes if n.heartbeat and n.role == "meta"]
+def totals(status: Status) -> dict[str, int]:
+    """Sum the byte and inode counts that storage nodes and shards report."""
+    stores = [n.heartbeat.store for n in status.nodes if n.heartbeat and n.heartbeat.store]
+    metas = [n.heartbeat for n in status.nodes if n.heartbeat and n.role == "meta"]
     return {
-        "logical": found.logical_bytes,
-        "inline": found.inline_bytes,
+        "logical": status.logical_bytes,
+        "inline": status.inline_bytes,
         "deduplicated": sum(s.raw_bytes for s in stores),
         "compressed": sum(s.sealed_bytes for s in stores),
         "stored": sum(s.stored for s in stores),
@@ -26,12 +26,12 @@ def totals(found: Status) -> dict[str, int]:
         "meta_logs": sum(h.meta_log_bytes for h in metas),
         "meta_state": sum(h.meta_state_bytes for h in metas),
         "corrupt_reads": sum(s.corrupt_reads for s in stores),
-        "inodes": found.inodes,
+        "inodes": status.inodes,
     }
 
 
 def room(stores: Iterable[StoreStat]) -> dict[str, int]:
-    """Sum capacity and free room: a file system counts once, whoever shares it. Bytes."""
+    """Sum capacity and free space in bytes, counting a shared file system once."""
     by_device: dict[str, tuple[int, int]] = {}
     for disk in (d for s in stores for d in s.disks if d.usable):
         size_of, free = by_device.get(disk.device, (disk.size, disk.free))
@@ -42,14 +42,14 @@ def room(stores: Iterable[StoreStat]) -> dict[str, int]:
     }
 
 
-def with_domains(found: Status) -> list[tuple[NodeStatus, str]]:
-    """Give every node with its failure domain."""
-    domains = {n.node_id: n.domain for n in found.map.nodes}
-    return [(node, domains[node.node_id]) for node in found.nodes]
+def with_domains(status: Status) -> list[tuple[NodeStatus, str]]:
+    """Returnevery node with its failure domain."""
+    domains = {n.node_id: n.domain for n in status.map.nodes}
+    return [(node, domains[node.node_id]) for node in status.nodes]
 
 
 def size(count: int) -> str:
-    """Write bytes the way people read them."""
+    """Format a byte count with a binary unit, such as `1.5 GiB`."""
     value = float(count)
     for unit in _UNITS:
         if value < 1024 or unit == _UNITS[-1]:

@@ -1,4 +1,4 @@
-"""Shows an answer again and again until ^C: a picture for people, a line of JSON for programs."""
+"""Implements `--watch`: repeats a query until Ctrl-C, as a live display or JSON lines."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ _T = TypeVar("_T")
 
 
 def watch(
-    ask: Callable[[], _T], picture: Callable[[_T], RenderableType], plain: Callable[[_T], Any],
+    query: Callable[[], _T], render: Callable[[_T], RenderableType], plain: Callable[[_T], Any],
     *, every_s: float, as_json: bool,
 ) -> None:  # fmt: skip
-    """Ask every `every_s` seconds; while nobody answers, say so and ask again."""
+    """Run and display a query every `every_s` seconds, showing errors and continuing."""
     with until_interrupted():
         if as_json:
             while True:
                 try:
-                    said = plain(ask())
+                    value = plain(query())
                 except CfsError as error:
-                    said = {"error": str(error)}
-                typer.echo(json.dumps(said))
+                    value = {"error": str(error)}
+                typer.echo(json.dumps(value))
                 time.sleep(every_s)
         with Live(console=Console(), refresh_per_second=4) as live:
             while True:
                 try:
-                    live.update(picture(ask()))
+                    live.update(render(query()))
                 except CfsError as error:
-                    live.update(styled(f"no answer: {error}", "red"))
+                    live.update(styled(f"no response: {error}", "red"))
                 time.sleep(every_s)

@@ -1,4 +1,4 @@
-"""A directory as a place for backups."""
+"""A backup store in a local directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.fs.disk.whole import write_whole
 
 
 class Directory:
-    """See `port.Objects`; files are readable by their owner alone."""
+    """A backup store (`port.Objects`) whose objects are files that only the owner can read."""
 
     def __init__(self, path: Path) -> None:
         self.place = str(path)
@@ -33,7 +33,7 @@ class Directory:
             check_size(str(path), path.stat().st_size)
             return path.read_bytes()
         except FileNotFoundError as error:
-            raise NotFound(f"{path} is not there") from error
+            raise NotFound(f"{path} does not exist") from error
         except OSError as error:
             raise Unavailable(f"{path} cannot be read: {error.strerror}") from error
 
@@ -43,5 +43,5 @@ class Directory:
 
     def names(self, folder: str) -> list[str]:
         """See `Objects.names`."""
-        found = (self._path / folder).glob("*")
-        return sorted(f"{folder}/{path.name}" for path in found if path.suffix != ".new")
+        paths = (self._path / folder).glob("*")
+        return sorted(f"{folder}/{path.name}" for path in paths if path.suffix != ".new")

@@ -1,4 +1,4 @@
-"""What a place for backups can do. Calls block: they belong in threads."""
+"""The interface of a backup store. Its calls block, so run them in threads."""
 
 from __future__ import annotations
 
@@ -7,35 +7,35 @@ from typing import Protocol
 from cfs.core.errors import Corrupt
 
 OBJECT_BYTES_MAX = 1 << 30
-"""Longer is nothing that was put there: it is not read into memory."""
+"""Maximum size of a backup object; a larger one is refused instead of being read."""
 
 
 class Objects(Protocol):
-    """Things under names like `pieces/ab/abcd`, written once or replaced whole."""
+    """A store of named backup objects, such as `pieces/ab/abcd`, written atomically."""
 
     place: str
-    """How to name it to people."""
+    """The store's path or URL, for messages."""
     proxy: str
-    """The proxy that the environment puts before it; empty: none."""
+    """The HTTP proxy that the environment selects for this store, or ""."""
 
     def put(self, name: str, data: bytes) -> None:
-        """Keep something: whole and durable on return, or as it was before. Raises Unavailable."""
+        """Store an object atomically and durably. Raises Unavailable."""
         ...
 
     def get(self, name: str) -> bytes:
-        """Give what is kept. Raises NotFound, Corrupt when it is too long, Unavailable."""
+        """Return an object's contents. Raises NotFound, Unavailable, or Corrupt if oversized."""
         ...
 
     def has(self, name: str) -> bool:
-        """Tell whether something is kept. Raises Unavailable."""
+        """Return whether an object exists. Raises Unavailable."""
         ...
 
     def names(self, folder: str) -> list[str]:
-        """List what is kept in a folder, in order."""
+        """Return the sorted names of the objects in a folder."""
         ...
 
 
 def check_size(name: str, size: int) -> None:
-    """Raise Corrupt for what is longer than anything that is put."""
+    """Raise Corrupt if an object is larger than any that a backup writes."""
     if size > OBJECT_BYTES_MAX:
-        raise Corrupt(f"{name} is {size} bytes long: cfs wrote no such thing; see what it is")
+        raise Corrupt(f"{name} is {size} bytes long, too large for a backup: check its origin")

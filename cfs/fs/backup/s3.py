@@ -1,9 +1,9 @@
-"""A bucket of S3, or what speaks its protocol, as a place for backups.
+"""A backup store in an S3-compatible bucket.
 
-The library tries again by itself what may pass. Credentials are given to it and kept nowhere else.
-It would take every `AWS_` variable of the environment for a setting, some of them before what it is
-given: another endpoint, another's token, no signature. None of them reaches it. A proxy is a matter
-of the machine's network, so those variables count, and `proxy` tells of it.
+The obstore library retries transient errors, and is the only holder of the credentials. It would
+read every `AWS_` environment variable, and some override explicit settings: a different endpoint,
+another user's token, or unsigned requests. They are therefore hidden from it. Proxy variables
+describe the machine's network, so they do apply, and `proxy` reports the result.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _DENIED = (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Account:
-    """Where the service is and who asks; never shown."""
+    """The endpoint and credentials of an S3 service; the credentials are never printed."""
 
     endpoint: str = ""
-    """Empty: that of AWS in the region."""
+    """The URL of the S3 service; empty means AWS."""
     region: str = "us-east-1"
     key_id: str = field(default="", repr=False)
     secret: str = field(default="", repr=False)
@@ -38,18 +38,19 @@ class Account:
 
 
 class Bucket:
-    """See `port.Objects`."""
+    """A backup store (`port.Objects`) below a prefix in an S3 bucket."""
 
     def __init__(self, bucket: str, prefix: str, account: Account) -> None:
         self.place = f"s3://{bucket}/{prefix}".rstrip("/")
-        if not (account.key_id and account.secret):  # the library would look for others elsewhere
-            raise Refused(f"{self.place}: the credentials are empty; name a file that holds some")
+        # the library would search for other credentials
+        if not (account.key_id and account.secret):
+            raise Refused(f"{self.place}: the credentials are empty; use another credentials file")
         self.proxy = _proxy_of(account.endpoint)
         options = {
             "endpoint": account.endpoint, "session_token": account.token,
             "access_key_id": account.key_id, "secret_access_key": account.secret,
         }  # fmt: skip
-        with _no_settings_around():
+        with _without_aws_variables():
             self._store = S3Store(
                 bucket, prefix=prefix or None, region=account.region,
                 client_options={"allow_http": account.endpoint.startswith("http://")},
@@ -58,20 +59,20 @@ class Bucket:
 
     def put(self, name: str, data: bytes) -> None:
         """See `Objects.put`."""
-        with self._telling(name):
+        with self._translating_errors(name):
             obstore.put(self._store, name, data)
 
     def get(self, name: str) -> bytes:
         """See `Objects.get`."""
-        with self._telling(name):
-            found = obstore.get(self._store, name)
-            check_size(f"{self.place}/{name}", found.meta["size"])
-            return bytes(found.bytes())
+        with self._translating_errors(name):
+            result = obstore.get(self._store, name)
+            check_size(f"{self.place}/{name}", result.meta["size"])
+            return bytes(result.bytes())
 
     def has(self, name: str) -> bool:
         """See `Objects.has`."""
         try:
-            with self._telling(name):
+            with self._translating_errors(name):
                 obstore.head(self._store, name)
         except NotFound:
             return False
@@ -79,38 +80,38 @@ class Bucket:
 
     def names(self, folder: str) -> list[str]:
         """See `Objects.names`."""
-        with self._telling(folder):
+        with self._translating_errors(folder):
             pages = obstore.list(self._store, prefix=folder)
-            return sorted(found["path"] for page in pages for found in page)
+            return sorted(result["path"] for page in pages for result in page)
 
     @contextmanager
-    def _telling(self, name: str) -> Iterator[None]:
+    def _translating_errors(self, name: str) -> Iterator[None]:
         try:
             yield
         except (FileNotFoundError, exceptions.NotFoundError) as error:
-            raise NotFound(f"{self.place}/{name} is not there") from error
+            raise NotFound(f"{self.place}/{name} does not exist") from error
         except _DENIED as error:
-            raise Refused(f"{self.place} does not let these credentials in") from error
+            raise Refused(f"{self.place} rejects these credentials") from error
         except exceptions.BaseError as error:
             if "NoSuchBucket" in str(error):
-                raise Refused(f"{self.place}: there is no such bucket; make it first") from error
-            said = str(error).splitlines()[0]
-            raise Unavailable(f"{self.place}/{name} cannot be reached: {said}") from error
+                raise Refused(f"{self.place}: there is no such bucket; create it first") from error
+            message = str(error).splitlines()[0]
+            raise Unavailable(f"{self.place}/{name} cannot be reached: {message}") from error
 
 
 def _proxy_of(endpoint: str) -> str:
-    """Name the proxy through which the environment has an endpoint reached; empty: none."""
+    """Return the proxy that the environment selects for an endpoint, or ""."""
     address = urlsplit(endpoint or "https://s3.amazonaws.com")
-    known = getproxies()
-    proxy = known.get(address.scheme) or known.get("all", "")
-    if not proxy or proxy_bypass(address.netloc, known):
+    proxies = getproxies()
+    proxy = proxies.get(address.scheme) or proxies.get("all", "")
+    if not proxy or proxy_bypass(address.netloc, proxies):
         return ""
     parts = urlsplit(proxy if "//" in proxy else f"//{proxy}")
-    return parts.netloc.rpartition("@")[2]  # a password may be in front
+    return parts.netloc.rpartition("@")[2]  # strip any user name and password
 
 
 @contextmanager
-def _no_settings_around() -> Iterator[None]:
+def _without_aws_variables() -> Iterator[None]:
     hidden = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("AWS_")}
     try:
         yield

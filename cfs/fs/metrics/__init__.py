@@ -1,11 +1,11 @@
-"""Seen from outside: `/metrics` for Prometheus and the alerts made of it, `/health`.
+"""Monitoring: Prometheus metrics, alert rules and health checks.
 
-table       every metric: name, type, unit, labels, meaning
-page        samples of them as text
-process     what every process shows
-nodes       metadata and storage nodes, and whether they can do their job
-clients     mounts and gateways, likewise
-cluster     what the root group's leader shows of all
-alerts      a rule for each problem
-manual      the page `docs/metrics.md`
+table       the name, type, unit, labels and meaning of every metric
+page        the Prometheus text format
+process     metrics common to all processes
+nodes       metrics and health of metadata and storage nodes
+clients     metrics and health of mounts and gateways
+cluster     cluster-wide metrics, exported by the root leader
+alerts      an alert rule for each kind of problem
+manual      generates `docs/metrics.md`
 """

@@ -1,4 +1,4 @@
-"""What whatever has files shows, a mount or a gateway, and whether it can do its job."""
+"""Metrics and health checks of mounts and gateways."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
 
 SILENT_S = 5.0
-"""A change of leader takes half of that."""
+"""Metadata stall after which a client is unhealthy: twice the time of a leader change."""
 STORAGE_S = 15.0
-"""Working around one storage node that hangs takes a timeout of 5 to 10 s."""
+"""Storage stall after which a client is unhealthy; bypassing a hung node takes 5 to 10 s."""
 BUSY_S = 1.0
-"""A shorter wait for storage nodes is ordinary work, and does not count as silence."""
+"""Minimum wait for storage nodes that counts as a stall."""
 
 
 def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
-    """Show whatever has files: a mount, a gateway. Waits of `others` in the process count too."""
+    """Add a client's metrics to the page; the stall time also covers the `others`."""
     parts = files.client
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
@@ -42,10 +42,10 @@ def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
 
 
 def mount(page: Page, meter: Meter) -> None:
-    """Show what the kernel asked of a mount."""
-    for operation, answered in meter.operations.items():
-        if any(answered.counts):
-            page.put(table.OPERATIONS, answered, operation)
+    """Add a mount's FUSE request metrics to the page."""
+    for operation, latencies in meter.operations.items():
+        if any(latencies.counts):
+            page.put(table.OPERATIONS, latencies, operation)
     for error, count in meter.errors.items():
         page.put(table.ERRORS, count, error)
     page.put(table.READ, meter.read_bytes)
@@ -53,23 +53,23 @@ def mount(page: Page, meter: Meter) -> None:
 
 
 def s3(page: Page, meter: S3Meter) -> None:
-    """Show what an S3 gateway was asked."""
-    for method, answered in meter.requests.items():
-        page.put(table.S3_REQUESTS, answered, method)
+    """Add an S3 gateway's request metrics to the page."""
+    for method, latencies in meter.requests.items():
+        page.put(table.S3_REQUESTS, latencies, method)
     for status, count in ({500: 0, 503: 0} | meter.errors).items():  # rate() needs the zero
         page.put(table.S3_ERRORS, count, str(status))
 
 
 def ailment(files: Files | None, others: Sequence[Files] = ()) -> str:
-    """Say why file operations wait; empty: they do not."""
+    """Return why the client's file operations are stalled, or "" if it is healthy."""
     if files is None:
         return STARTING
     silent_s = max(map(_metadata_wait_s, (files, *others)))
     if silent_s >= SILENT_S:
-        return f"the cluster has not answered for {silent_s:.0f} s: file operations wait"
+        return f"the cluster has not responded for {silent_s:.0f} s: file operations are stalled"
     silent_s = max(map(_storage_wait_s, (files, *others)))
     if silent_s >= STORAGE_S:
-        return f"storage nodes have not answered for {silent_s:.0f} s: reads or writes wait"
+        return f"storage nodes have not responded for {silent_s:.0f} s: reads or writes are stalled"
     return ""
 
 

@@ -1,7 +1,7 @@
-"""The whole cluster in figures, while this metadata node leads the root group.
+"""Cluster-wide metrics, exported while this metadata node is the root leader.
 
-They are kept beside the service, a few seconds old: whoever scrapes waits for no shard. Every kind
-of problem is shown, most of them as 0, so that an alert ends when its problem does.
+They are refreshed in the background every few seconds, so a scrape never waits for a shard. Every
+kind of problem is exported, usually as 0, so that an alert resolves when its problem does.
 """
 
 from __future__ import annotations
@@ -26,52 +26,54 @@ from cfs.fs.root.office import RootOffice
 
 _LOG = structlog.get_logger()
 
-LOOK_S = 5.0
+POLL_S = 5.0
 HEALTH = ("ok", "degraded", "down")
 
 
 class ClusterFigures:
-    """What `cfs status` says, for `/metrics`."""
+    """A periodically refreshed copy of the cluster status, for `/metrics`."""
 
-    def __init__(self, office: RootOffice) -> None:
-        self._office = office
+    def __init__(self, root_server: RootOffice) -> None:
+        self._root_server = root_server
         self._status: Status | None = None
         self._problems: tuple[Problem, ...] = ()
 
     async def run(self) -> None:
-        """Look at the cluster every `LOOK_S` while this node leads, until cancelled."""
+        """Refresh the status every `POLL_S` while this node is the leader, until cancelled."""
         while True:
-            self._status = None if not self._office.replica.leads else await self._look()
-            await trio.sleep(LOOK_S)
+            self._status = (
+                None if not self._root_server.replica.leads else await self._fetch_status()
+            )
+            await trio.sleep(POLL_S)
 
-    async def _look(self) -> Status | None:
-        office = self._office
+    async def _fetch_status(self) -> Status | None:
+        root_server = self._root_server
         try:
-            await office.replica.read()
-            status = await office.status.build()
-        except CfsError as error:  # another one leads by now, or nobody does
+            await root_server.replica.read()
+            status = await root_server.status.build()
+        except CfsError as error:  # this node has lost the leadership
             _LOG.debug("cluster_not_looked_at", error=str(error))
             return None
-        self._problems = office.status.problems
+        self._problems = root_server.status.problems
         return status
 
     def show(self, page: Page) -> None:
-        """Put them on a page, if this node leads."""
-        office = self._office
-        if self._status is None or not office.replica.leads:
+        """Add the cluster-wide metrics to the page if this node is the root leader."""
+        root_server = self._root_server
+        if self._status is None or not root_server.replica.leads:
             return
         show_status(page, self._status, self._problems)
-        states = Counter(job.state for job in read_jobs(office.replica.state))
+        states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
             page.put(table.JOBS, states[state], state)
-        for worker in office.workers.values():
+        for worker in root_server.workers.values():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
-        if (replication := office.status.replication()) is not None:
-            show_replication(page, replication, office.status.observed.received_bytes)
+        if (replication := root_server.status.replication()) is not None:
+            show_replication(page, replication, root_server.status.observed.received_bytes)
 
 
 def show_replication(page: Page, state: Replication, received_bytes: int) -> None:
-    """Put the state of replication on a page."""
+    """Add the site replication metrics to the page."""
     for role in SiteRole:
         page.put(table.SITE_ROLE, int(state.site.role == role), role)
     page.put(table.SITE_TERM, state.site.term)
@@ -81,7 +83,7 @@ def show_replication(page: Page, state: Replication, received_bytes: int) -> Non
 
 
 def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None:
-    """Put a status on a page."""
+    """Add the health, problem, node and usage metrics of a cluster status to the page."""
     for health in HEALTH:
         page.put(table.HEALTH, int(status.health == health), health)
     counts = Counter(problem.kind.name for problem in problems)

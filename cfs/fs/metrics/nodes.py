@@ -1,6 +1,6 @@
-"""What a node shows, and whether it can do its job: by its last heartbeat.
+"""Metrics and health checks of metadata and storage nodes, from their last heartbeat.
 
-That is half a second old at most, and what `cfs status` says comes from it, too.
+The heartbeat is at most half a second old, and is also the source of `cfs status`.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from cfs.fs.metrics.process import STARTING
 from cfs.net.histogram import Histogram
 
 
-def meta(page: Page, beat: Heartbeat, *, log_writes: Histogram, packed: int) -> None:
-    """Show a metadata node."""
-    roles = Counter(load.role for load in beat.groups)
+def meta(page: Page, heartbeat: Heartbeat, *, log_writes: Histogram, packed: int) -> None:
+    """Add a metadata node's metrics to the page."""
+    roles = Counter(load.role for load in heartbeat.groups)
     for role in ("leader", "follower", "candidate", "learner", "doubtful"):
         page.put(table.REPLICAS, roles[role], role)
-    page.put(table.BEHIND, max((g.committed - g.applied for g in beat.groups), default=0))
+    page.put(table.BEHIND, max((g.committed - g.applied for g in heartbeat.groups), default=0))
     page.put(table.LOG_WRITES, log_writes)
-    page.put(table.LOG, beat.meta_log_bytes)
-    page.put(table.STATE, beat.meta_state_bytes)
-    page.put(table.META_FULL, int(bool(beat.full)))
+    page.put(table.LOG, heartbeat.meta_log_bytes)
+    page.put(table.STATE, heartbeat.meta_state_bytes)
+    page.put(table.META_FULL, int(bool(heartbeat.full)))
     page.put(table.PACKED, packed)
 
 
 def storage(page: Page, stat: StoreStat, writes: Mapping[str, Histogram]) -> None:
-    """Show a storage node; `writes`: by name of the disk."""
+    """Add a storage node's metrics to the page; `writes` is keyed by disk name."""
     page.put(table.CAPACITY, stat.capacity)
     page.put(table.FREE, stat.free)
     page.put(table.STORED, stat.allocated)
@@ -50,29 +50,29 @@ def storage(page: Page, stat: StoreStat, writes: Mapping[str, Histogram]) -> Non
 
 
 def ailment(sender: HeartbeatSender) -> str:
-    """Say what keeps a metadata or storage node from its work; empty: nothing."""
-    beat = sender.last
-    if beat is None:
+    """Return why a metadata or storage node is unhealthy, or "" if it is healthy."""
+    heartbeat = sender.last
+    if heartbeat is None:
         return STARTING
     if sender.is_shut_out:
-        return "the cluster refuses this node: its log says why"
-    return _of_meta(beat) if beat.store is None else _of_storage(beat)
+        return "the cluster refuses this node: see its log"
+    return _meta_error(heartbeat) if heartbeat.store is None else _storage_error(heartbeat)
 
 
-def _of_meta(beat: Heartbeat) -> str:
-    if beat.full:
-        return f"its disk is full: {beat.full}"
-    leaderless = sum(load.leader is None for load in beat.groups)
+def _meta_error(heartbeat: Heartbeat) -> str:
+    if heartbeat.full:
+        return f"its disk is full: {heartbeat.full}"
+    leaderless = sum(load.leader is None for load in heartbeat.groups)
     if leaderless:
         return (
-            f"{leaderless} of {len(beat.groups)} metadata groups here have no leader: see that the "
-            "other metadata nodes run"
+            f"{leaderless} of {len(heartbeat.groups)} metadata groups here have no "
+            "leader: check that the other metadata nodes are running"
         )
     return ""
 
 
-def _of_storage(beat: Heartbeat) -> str:
-    stat = beat.store
+def _storage_error(heartbeat: Heartbeat) -> str:
+    stat = heartbeat.store
     if stat is None or stat.usable_disks:
         return ""
     return "none of its disks works: " + "; ".join(stat.warnings)

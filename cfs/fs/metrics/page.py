@@ -17,19 +17,19 @@ from cfs.net.histogram import BOUNDS_S, Histogram
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 VALUES_MAX = 1000
-"""Label values of one metric; more would burden whoever keeps them, and are left out."""
+"""Maximum number of series per metric; further ones are dropped to limit cardinality."""
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 _BOUNDS = (*map(str, BOUNDS_S), "+Inf")
 
 
 class Page:
-    """What one scrape gets. Values of one metric with the same labels replace one another."""
+    """The samples of one scrape; a later sample replaces one with the same metric and labels."""
 
     def __init__(self) -> None:
         self._samples: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
 
     def put(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
-        """Add a sample; `labels` are the values for those of the table's row, in order."""
+        """Add a sample, with the label values in the order that the metric declares."""
         assert len(labels) == len(metric.labels), f"{metric.name} has the labels {metric.labels}"
         assert isinstance(value, Histogram) == (metric.type == Type.HISTOGRAM), metric.name
         samples = self._samples.setdefault(metric.name, {})
@@ -37,7 +37,7 @@ class Page:
             samples[labels] = value
 
     def text(self) -> str:
-        """Give the page, in the order of the table."""
+        """Return the samples in the Prometheus text format, in the order of the metric table."""
         lines: list[str] = []
         for metric in TABLE:
             samples = self._samples.get(metric.name)

@@ -1,8 +1,7 @@
-"""Every metric of every process, a row each: `/metrics`, its documentation and the rules use them.
+"""The definition of every metric, used by `/metrics`, the manual and the alert rules.
 
-A name says what is measured and ends in its unit, a base unit; one that only grows ends in
-`_total`. Labels take few values, and never what a client, a file or a stranger chose: names of the
-cluster's own nodes and disks, and words of the program.
+A name ends in its base unit, and a counter's name ends in `_total`. Labels have low cardinality and
+never contain text chosen by clients: only node names, disk names and fixed keywords.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ import msgspec
 
 
 class Type(enum.StrEnum):
-    """As Prometheus has them."""
+    """The Prometheus metric types."""
 
     COUNTER = "counter"
-    """Only grows, from 0 when the process starts."""
+    """A value that only increases, starting from 0 when the process starts."""
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
 
 
 class Shown(enum.StrEnum):
-    """Which processes show a metric."""
+    """The kinds of process that export a metric."""
 
     EVERY = "every process"
     META = "metadata nodes"
@@ -30,11 +29,11 @@ class Shown(enum.StrEnum):
     CLIENT = "mounts and gateways"
     MOUNT = "mounts"
     S3 = "S3 gateways"
-    LEADER = "the metadata node that leads the root group"
+    LEADER = "the root leader"
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):
-    """A row."""
+    """The definition of one metric."""
 
     name: str
     type: Type
@@ -50,19 +49,19 @@ COUNTER, GAUGE, HISTOGRAM = Type.COUNTER, Type.GAUGE, Type.HISTOGRAM
 
 BUILD = Metric(
     name="cfs_build_info", type=GAUGE, labels=("version", "role"), shown=Shown.EVERY,
-    meaning="always 1: what runs",
+    meaning="always 1; the labels give the software version and role",
 )  # fmt: skip
 STARTED = Metric(
     name="process_start_time_seconds", type=GAUGE, unit="seconds", shown=Shown.EVERY,
-    meaning="when it started, since 1970",
+    meaning="start time of the process, as a Unix timestamp",
 )  # fmt: skip
 PROCESSOR = Metric(
     name="process_cpu_seconds_total", type=COUNTER, unit="seconds", shown=Shown.EVERY,
-    meaning="processor time used",
+    meaning="CPU time used",
 )  # fmt: skip
 MEMORY = Metric(
     name="process_resident_memory_bytes", type=GAUGE, unit="bytes", shown=Shown.EVERY,
-    meaning="memory in use, mapped files among it",
+    meaning="resident memory, including mapped files",
 )  # fmt: skip
 OPEN_FILES = Metric(
     name="process_open_fds", type=GAUGE, shown=Shown.EVERY,
@@ -70,28 +69,28 @@ OPEN_FILES = Metric(
 )  # fmt: skip
 OPEN_FILES_MAX = Metric(
     name="process_max_fds", type=GAUGE, shown=Shown.EVERY,
-    meaning="how many there may be",
+    meaning="limit on open files and sockets",
 )  # fmt: skip
 EPOCH = Metric(
     name="cfs_map_epoch", type=GAUGE, shown=Shown.EVERY,
-    meaning="epoch of its cluster map: the same everywhere within a second",
+    meaning="epoch of the process's cluster map; all processes converge within a second",
 )  # fmt: skip
 NETWORK_EVENTS = Metric(
     name="cfs_network_events_total", type=COUNTER, labels=("event",), shown=Shown.EVERY,
-    meaning="connections and requests that ended badly",
+    meaning="failed connections and requests",
 )  # fmt: skip
 REQUESTS = Metric(
     name="cfs_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
     shown=Shown.EVERY,
-    meaning="requests of the cluster's other processes answered here",
+    meaning="latency of RPC requests served by this process",
 )  # fmt: skip
 RECEIVED = Metric(
     name="cfs_request_received_bytes_total", type=COUNTER, unit="bytes", shown=Shown.EVERY,
-    meaning="data that came with these requests",
+    meaning="payload received in RPC requests",
 )  # fmt: skip
 SENT = Metric(
     name="cfs_request_sent_bytes_total", type=COUNTER, unit="bytes", shown=Shown.EVERY,
-    meaning="data that went with the answers",
+    meaning="payload sent in RPC replies",
 )  # fmt: skip
 
 # --- metadata nodes
@@ -99,15 +98,15 @@ SENT = Metric(
 REPLICAS = Metric(
     name="cfs_meta_replicas", type=GAUGE, labels=("role",), shown=Shown.META,
     meaning="replicas of Raft groups here, by role: `leader`, `follower`, `candidate`, `learner`, "
-    "`doubtful` (lost the end of its log and does not vote yet)",
+    "`doubtful` (recovering after losing the end of its log)",
 )  # fmt: skip
 BEHIND = Metric(
     name="cfs_meta_unapplied_entries", type=GAUGE, shown=Shown.META,
-    meaning="committed entries not applied here yet, in the group with most",
+    meaning="largest number of committed but unapplied entries in any local Raft group",
 )  # fmt: skip
 LOG_WRITES = Metric(
     name="cfs_meta_log_write_seconds", type=HISTOGRAM, unit="seconds", shown=Shown.META,
-    meaning="batches synced to the write-ahead log: every change waits for one",
+    meaning="latency of write-ahead log syncs; every metadata change waits for one",
 )  # fmt: skip
 LOG = Metric(
     name="cfs_meta_log_bytes", type=GAUGE, unit="bytes", shown=Shown.META,
@@ -119,7 +118,7 @@ STATE = Metric(
 )  # fmt: skip
 META_FULL = Metric(
     name="cfs_meta_disk_full", type=GAUGE, shown=Shown.META,
-    meaning="1 when the disk has no room for log or store",
+    meaning="1 if the disk has no free space for the log or the metadata store",
 )  # fmt: skip
 PACKED = Metric(
     name="cfs_meta_packed_chunks_total", type=COUNTER, shown=Shown.META,
@@ -130,15 +129,15 @@ PACKED = Metric(
 
 CAPACITY = Metric(
     name="cfs_storage_capacity_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
-    meaning="size of the disks that work",
+    meaning="total size of the usable disks",
 )  # fmt: skip
 FREE = Metric(
     name="cfs_storage_free_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
-    meaning="what new data may still take, above the reserve",
+    meaning="free space for new data, excluding the reserve",
 )  # fmt: skip
 STORED = Metric(
     name="cfs_storage_stored_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
-    meaning="room that stored fragments take",
+    meaning="space used by stored fragments",
 )  # fmt: skip
 FRAGMENTS = Metric(
     name="cfs_storage_fragments", type=GAUGE, shown=Shown.STORAGE,
@@ -146,12 +145,12 @@ FRAGMENTS = Metric(
 )  # fmt: skip
 QUEUED = Metric(
     name="cfs_storage_queued_bytes", type=GAUGE, unit="bytes", shown=Shown.STORAGE,
-    meaning="data that waits for the disks",
+    meaning="data queued for writing to the disks",
 )  # fmt: skip
 DISK_WRITES = Metric(
     name="cfs_storage_write_seconds", type=HISTOGRAM, unit="seconds", labels=("disk",),
     shown=Shown.STORAGE,
-    meaning="groups of fragments written and synced",
+    meaning="latency of writing and syncing a batch of fragments",
 )  # fmt: skip
 DISK_SIZE = Metric(
     name="cfs_storage_disk_size_bytes", type=GAUGE, unit="bytes", labels=("disk",),
@@ -161,35 +160,35 @@ DISK_SIZE = Metric(
 DISK_FREE = Metric(
     name="cfs_storage_disk_free_bytes", type=GAUGE, unit="bytes", labels=("disk",),
     shown=Shown.STORAGE,
-    meaning="what new data may still take of it",
+    meaning="free space for new data on a disk",
 )  # fmt: skip
 DISK_USABLE = Metric(
     name="cfs_storage_disk_usable", type=GAUGE, labels=("disk",), shown=Shown.STORAGE,
-    meaning="0 when it failed and takes nothing more",
+    meaning="0 if the disk has failed and accepts no writes",
 )  # fmt: skip
 READS_REFUSED = Metric(
     name="cfs_storage_refused_reads_total", type=COUNTER, shown=Shown.STORAGE,
-    meaning="reads refused because a disk gave wrong bytes, since the node was made",
+    meaning="reads refused because of corrupt data, since the node was created",
 )  # fmt: skip
 SCRUBBED = Metric(
     name="cfs_storage_scrub_finished_timestamp_seconds", type=GAUGE, unit="seconds",
     shown=Shown.STORAGE,
-    meaning="when all that is stored here was last verified, since 1970; 0: not yet",
+    meaning="Unix timestamp of the last completed scrub, or 0 if there was none",
 )  # fmt: skip
 SCRUB_DAMAGED = Metric(
     name="cfs_storage_scrub_damaged_total", type=COUNTER, shown=Shown.STORAGE,
-    meaning="fragments found damaged at rest, since the node was made",
+    meaning="damaged fragments found by scrub, since the node was created",
 )  # fmt: skip
 SCRUB_REPAIRED = Metric(
     name="cfs_storage_scrub_repaired_total", type=COUNTER, shown=Shown.STORAGE,
-    meaning="of these, written anew from the others",
+    meaning="damaged fragments that scrub repaired from other nodes",
 )  # fmt: skip
 
-# --- whatever has files: mounts and gateways
+# --- mounts and gateways
 
 SILENT = Metric(
     name="cfs_client_silent_seconds", type=GAUGE, unit="seconds", shown=Shown.CLIENT,
-    meaning="how long file operations have waited for metadata or storage nodes; 0: none waits",
+    meaning="how long file operations have been stalled on metadata or storage nodes, or 0",
 )  # fmt: skip
 DIRTY = Metric(
     name="cfs_client_dirty_bytes", type=GAUGE, unit="bytes", shown=Shown.CLIENT,
@@ -197,11 +196,11 @@ DIRTY = Metric(
 )  # fmt: skip
 LOST = Metric(
     name="cfs_client_lost_files", type=GAUGE, shown=Shown.CLIENT,
-    meaning="files and directories that lost changes, because the client was cut off for long",
+    meaning="files and directories that lost changes during a long disconnection",
 )  # fmt: skip
 CACHED = Metric(
     name="cfs_client_cached_inodes", type=GAUGE, shown=Shown.CLIENT,
-    meaning="files and directories whose attributes are known here",
+    meaning="inodes in the client's attribute cache",
 )  # fmt: skip
 CACHE_HITS = Metric(
     name="cfs_client_cache_hits_total", type=COUNTER, shown=Shown.CLIENT,
@@ -213,15 +212,15 @@ CACHE_MISSES = Metric(
 )  # fmt: skip
 FETCHED = Metric(
     name="cfs_client_fetched_bytes_total", type=COUNTER, unit="bytes", shown=Shown.CLIENT,
-    meaning="data asked of storage nodes",
+    meaning="data fetched from storage nodes",
 )  # fmt: skip
 DEGRADED = Metric(
     name="cfs_client_degraded_reads_total", type=COUNTER, shown=Shown.CLIENT,
-    meaning="reads that did without a missing, slow or damaged fragment",
+    meaning="reads that bypassed a missing, slow or damaged fragment",
 )  # fmt: skip
 CORRUPT = Metric(
     name="cfs_client_corrupt_fragments_total", type=COUNTER, shown=Shown.CLIENT,
-    meaning="fragments that came damaged, and were made up for",
+    meaning="fragments that arrived corrupt and were reconstructed",
 )  # fmt: skip
 UPLOADED = Metric(
     name="cfs_client_stored_bytes_total", type=COUNTER, unit="bytes", shown=Shown.CLIENT,
@@ -230,48 +229,48 @@ UPLOADED = Metric(
 OPERATIONS = Metric(
     name="cfs_mount_operation_seconds", type=HISTOGRAM, unit="seconds", labels=("operation",),
     shown=Shown.MOUNT,
-    meaning="what the kernel asked for; it answers much by itself",
+    meaning="latency of FUSE requests; operations served from kernel caches are not counted",
 )  # fmt: skip
 ERRORS = Metric(
     name="cfs_mount_errors_total", type=COUNTER, labels=("error",), shown=Shown.MOUNT,
-    meaning="operations that failed: `ENOENT` is daily life, `EIO` is not",
+    meaning="failed FUSE requests: `ENOENT` is routine, `EIO` is not",
 )  # fmt: skip
 READ = Metric(
     name="cfs_mount_read_bytes_total", type=COUNTER, unit="bytes", shown=Shown.MOUNT,
-    meaning="data given to the kernel",
+    meaning="data returned by FUSE reads",
 )  # fmt: skip
 WRITTEN = Metric(
     name="cfs_mount_written_bytes_total", type=COUNTER, unit="bytes", shown=Shown.MOUNT,
-    meaning="data taken from the kernel",
+    meaning="data received in FUSE writes",
 )  # fmt: skip
 S3_REQUESTS = Metric(
     name="cfs_s3_request_seconds", type=HISTOGRAM, unit="seconds", labels=("method",),
     shown=Shown.S3,
-    meaning="requests, until the answer began",
+    meaning="latency of S3 requests, until the response starts",
 )  # fmt: skip
 S3_ERRORS = Metric(
     name="cfs_s3_errors_total", type=COUNTER, labels=("status",), shown=Shown.S3,
-    meaning="of these, refused or failed",
+    meaning="S3 requests that were refused or failed",
 )  # fmt: skip
 
 # --- the whole cluster, as its leader sees it
 
 HEALTH = Metric(
     name="cfs_cluster_health", type=GAUGE, labels=("health",), shown=Shown.LEADER,
-    meaning="1 for what `cfs status` says: `ok`, `degraded` or `down`; 0 for the others",
+    meaning="1 for the current cluster health (`ok`, `degraded` or `down`), 0 for the others",
 )  # fmt: skip
 PROBLEMS = Metric(
     name="cfs_cluster_problems", type=GAUGE, labels=("kind",), shown=Shown.LEADER,
-    meaning="lines of `cfs status` that begin with `!`; see [Alerts](#alerts)",
+    meaning="number of problems that `cfs status` reports; see [Alerts](#alerts)",
 )  # fmt: skip
 NODES = Metric(
     name="cfs_cluster_node", type=GAUGE, labels=("name", "role", "state"), shown=Shown.LEADER,
-    meaning="always 1: in which state a node is: `joining`, `in`, `draining`, `down`, `out`",
+    meaning="always 1; a node's state is `joining`, `in`, `draining`, `down` or `out`",
 )  # fmt: skip
 SURVIVES = Metric(
     name="cfs_cluster_survivable_losses", type=GAUGE, labels=("role",), shown=Shown.LEADER,
-    meaning="how many more nodes of a role may be lost, whichever they are; below 0: some data may "
-    "be unreadable now",
+    meaning=("number of further node failures that the cluster is sure to survive; if negative, "
+    "some data may be unreadable"),
 )  # fmt: skip
 LOGICAL = Metric(
     name="cfs_cluster_logical_bytes", type=GAUGE, unit="bytes", shown=Shown.LEADER,
@@ -283,11 +282,11 @@ INODES = Metric(
 )  # fmt: skip
 JOBS = Metric(
     name="cfs_cluster_jobs", type=GAUGE, labels=("state",), shown=Shown.LEADER,
-    meaning="long operations that are not over: `cfs admin jobs`",
+    meaning="unfinished background jobs; see `cfs admin jobs`",
 )  # fmt: skip
 WORKERS = Metric(
     name="cfs_cluster_worker_failing", type=GAUGE, labels=("worker",), shown=Shown.LEADER,
-    meaning="1 when what a background worker tried last went wrong",
+    meaning="1 if a background worker's last attempt failed",
 )  # fmt: skip
 SITE_ROLE = Metric(
     name="cfs_site_role", type=GAUGE, labels=("role",), shown=Shown.LEADER,
@@ -296,7 +295,7 @@ SITE_ROLE = Metric(
 )  # fmt: skip
 SITE_TERM = Metric(
     name="cfs_site_term", type=GAUGE, shown=Shown.LEADER,
-    meaning="rises with every failover",
+    meaning="the site term, which increases with every failover",
 )  # fmt: skip
 SITE_LAG = Metric(
     name="cfs_site_lag_seconds", type=GAUGE, unit="seconds", shown=Shown.LEADER,
@@ -309,4 +308,4 @@ SITE_RECEIVED = Metric(
 )  # fmt: skip
 
 TABLE = tuple(value for value in list(globals().values()) if isinstance(value, Metric))
-"""All of them, in the order above."""
+"""All metric definitions, in the order of this file."""

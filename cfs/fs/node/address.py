@@ -1,10 +1,9 @@
-"""Where a node serves: on which addresses it listens, and whether others can reach it there.
+"""Chooses a node's listen address, and checks whether other machines can reach it.
 
-Members find each other by the host that was given with `--host`, each by its own names. What that
-host is on the node's own machine may differ: Debian writes `127.0.1.1 NAME` into `/etc/hosts`, and
-nobody would find a node that listened there alone. So a node listens on every address of its
-machine where its host is a name for loopback or for several addresses, and on the one it names
-otherwise.
+Each member resolves the name given with `--host` on its own, and the node's machine may get a
+different result. Debian writes `127.0.1.1 NAME` into `/etc/hosts`, and a node listening only there
+would be unreachable. A node therefore listens on all addresses if its host name resolves to
+loopback or to several addresses, and otherwise on the one address.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ from cfs.fs.node.quantity import PORT_MAX, ConfigurationError
 from cfs.net.tls import TlsListener
 
 LOCAL = "localhost"
-_ONLY_SIX = Path("/proc/sys/net/ipv6/bindv6only")
+_BIND_V6_ONLY = Path("/proc/sys/net/ipv6/bindv6only")
 
 
 def is_free(address: tuple[str, int]) -> bool:
-    """Tell whether a process could listen there now."""
+    """Return whether a TCP address is free to bind."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -36,44 +35,48 @@ def is_free(address: tuple[str, int]) -> bool:
 
 
 class NodeTransport(MemberTransport):
-    """Listens where others reach this machine by the host that they know."""
+    """A transport that listens on the addresses at which other machines reach this host."""
 
     async def listen(self, host: str, port: int) -> TlsListener:
         """See `Transport.listen`. Raises ConfigurationError, too."""
         if port > PORT_MAX:
-            raise ConfigurationError(f"{port} is no port; let this node join anew with another")
+            raise ConfigurationError(
+                f"{port} is not a valid port; join this node again with another"
+            )
         return await super().listen(await trio.to_thread.run_sync(listening, host), port)
 
 
 def listening(host: str) -> str:
-    """Give the address on which a node with this host listens; asks the resolver, and may wait."""
-    found = addresses(host)
-    if _literal(host) or _is_local(host) or not found:
+    """Return the listen address for a node's host name; may block in the resolver."""
+    resolved = addresses(host)
+    if _literal(host) or _is_local(host) or not resolved:
         return host
-    if len(found) == 1 and not ipaddress.ip_address(found[0]).is_loopback:
+    if len(resolved) == 1 and not ipaddress.ip_address(resolved[0]).is_loopback:
         return host
-    return _every_address()
+    return _wildcard_address()
 
 
 def warning(host: str) -> str:
-    """Say why others would not reach a node at this host, as far as it shows here; else nothing."""
-    found = addresses(host)
-    if not found:
-        return f"this machine does not know {host}: the node starts once it does, see /etc/hosts"
-    if (_literal(host) or _is_local(host)) and ipaddress.ip_address(found[0]).is_loopback:
-        return f"only this machine reaches {host}: no other can join"
-    if not any(map(_is_ours, found)):
-        return f"{host} is {' and '.join(found)}, which is not this machine: no node starts here"
+    """Return a warning if other machines probably cannot reach this host, else ""."""
+    resolved = addresses(host)
+    if not resolved:
+        return f"this machine cannot resolve {host}, so the node cannot start; see /etc/hosts"
+    if (_literal(host) or _is_local(host)) and ipaddress.ip_address(resolved[0]).is_loopback:
+        return f"only this machine reaches {host}: other machines cannot join"
+    if not any(map(_is_ours, resolved)):
+        return (
+            f"{host} is {' and '.join(resolved)}, which is not this machine: the node cannot start"
+        )
     return ""
 
 
 def addresses(host: str) -> list[str]:
-    """Give every address of a host, as this machine knows it, without scopes; none: unknown."""
+    """Resolve a host to its addresses, without IPv6 scopes; empty if it is unknown."""
     try:
-        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        resolved = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return []
-    return list(dict.fromkeys(str(entry[4][0]).partition("%")[0] for entry in found))
+    return list(dict.fromkeys(str(entry[4][0]).partition("%")[0] for entry in resolved))
 
 
 def _literal(host: str) -> bool:
@@ -85,7 +88,7 @@ def _literal(host: str) -> bool:
 
 
 def _is_local(host: str) -> bool:
-    """Tell whether a name means this machine by definition: RFC 6761, 6.3."""
+    """Return whether a name means this machine by definition: RFC 6761, 6.3."""
     name = host.lower().removesuffix(".")
     return name == LOCAL or name.endswith("." + LOCAL)
 
@@ -100,10 +103,10 @@ def _is_ours(address: str) -> bool:
     return True
 
 
-def _every_address() -> str:
-    """Give the address that stands for all: of both families where the kernel lets one socket."""
+def _wildcard_address() -> str:
+    """Return the wildcard address, dual-stack if the kernel supports that."""
     try:
-        both = _ONLY_SIX.read_text().strip() == "0" and socket.has_dualstack_ipv6()
+        both = _BIND_V6_ONLY.read_text().strip() == "0" and socket.has_dualstack_ipv6()
     except OSError:
         both = False
-    return "::" if both else "0.0.0.0"  # noqa: S104 - every peer shows a certificate
+    return "::" if both else "0.0.0.0"  # noqa: S104 - every peer must present a certificate

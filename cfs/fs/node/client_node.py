@@ -1,4 +1,4 @@
-"""Wires a client: `Files` over a cluster, for a mount or for a program.
+"""Assembles a client (`Files`) for a mount, a gateway or a Python program.
 
 async with open_files(Path("/var/lib/cfs/client")) as files:
     await files.write_file("/hello", b"world")
@@ -43,7 +43,7 @@ class ClientNode:
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self.files: Files
         self.is_known = False
-        """`files` is there."""
+        """Whether `files` has been set."""
         self._others: list[Files] = []
         self.also_show: list[Callable[[Page], None]] = []
         """Services that start later in this process add their metrics here."""
@@ -53,7 +53,7 @@ class ClientNode:
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[Handed]] | None = None,
         *, exclusive: bool = False, wait_s: float = 0.0,
     ) -> Files:  # fmt: skip
-        """Connect, then as `connect`; `wait_s` is how long the cluster may take to come up."""
+        """Start the process and return its client, waiting up to `wait_s` for the cluster."""
         process = self.process
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
@@ -62,35 +62,35 @@ class ClientNode:
             await wait_for_cluster(self._reach_leader, wait_s)
         else:
             await process.view.refresh()
-        return await connect(process, nursery, self._known, adopt, exclusive=exclusive)
+        return await connect(process, nursery, self._register, adopt, exclusive=exclusive)
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
         await self.process.leader.ask("root.keys", root.GetVolumeKeys(), timeout_s=PROBE_S)
 
     async def another(self, nursery: trio.Nursery) -> Files:
-        """Make a second client in this process, with leases of its own, once `start` is done."""
+        """Create another client in this process, with its own leases; call after `start`."""
         return await connect(self.process, nursery, self._others.append, beside=True)
 
-    def _known(self, files: Files) -> None:
+    def _register(self, files: Files) -> None:
         self.files = files
         self.is_known = True
 
     async def observe(
         self, nursery: trio.Nursery, show: Callable[[Page], None], *, patience_s: float = 0.0
     ) -> None:
-        """Answer `/metrics`, with what `show` adds, and `/health`, if that is wanted."""
+        """Serve `/metrics` and `/health` if configured; `show` adds further metrics."""
 
         def show_all(page: Page) -> None:
             if self.is_known:
                 clients.client(page, self.files, self._others)
-            for each in (show, *self.also_show):
-                each(page)
+            for collector in (show, *self.also_show):
+                collector(page)
 
-        def ailment() -> str:
+        def health_error() -> str:
             return clients.ailment(self.files if self.is_known else None, self._others)
 
-        await self.process.observe(nursery, show_all, ailment, patience_s=patience_s)
+        await self.process.observe(nursery, show_all, health_error, patience_s=patience_s)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> object:
         for files in self._others:
@@ -120,17 +120,17 @@ async def wait_for_cluster(probe: Callable[[], Awaitable[None]], wait_s: float) 
 
 
 async def connect(
-    process: Process, nursery: trio.Nursery, known: Callable[[Files], None],
+    process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[Handed]] | None = None, *, exclusive: bool = False,
     beside: bool = False,
 ) -> Files:  # fmt: skip
-    """Make a client of a process that runs: volume keys, a session; its work goes on in `nursery`.
+    """Create a client with volume keys and a session, running its tasks in `nursery`.
 
-    `known` is told of it before any leader may ask for a lease: `client.recall` is to lead there.
-
-    `exclusive`: no other client may use the file system. Raises EBUSY, naming who does.
-    `beside`: start even where another has it alone, and heed `Files.beside_exclusive`.
-    With `adopt`, called when all else is ready, go on with the session of another process.
+    `register` receives the client before any lease can be recalled, so that the caller can route
+    `client.recall` to it. With `exclusive`, no other client may use the file system; EBUSY names
+    the conflicting one. With `beside`, the client starts even while another is exclusive, and the
+    caller must respect `Files.beside_exclusive`. `adopt` is called when everything else is ready,
+    to take over the session of another process.
     """
     section = process.configuration.client
 
@@ -171,11 +171,11 @@ async def connect(
         name=process.member.name,
         limits=Limits(dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2),
     )
-    # a call that a role may not make ends its connection
-    may_tell = process.member.role in BY_NAME["meta.accessed"].callers
-    files.client.access_times.kept = may_tell
+    # Calling a method that the role may not use closes the connection.
+    may_report = process.member.role in BY_NAME["meta.accessed"].callers
+    files.client.access_times.kept = may_report
     nursery.start_soon(keys.follow, uploader, fetcher)
-    known(files)
+    register(files)
     handed = await adopt() if adopt is not None else None
     own = session.session if handed is None else handed.session
     await files.start(nursery, session=own)
@@ -196,7 +196,7 @@ async def connect(
 
 @asynccontextmanager
 async def open_files(directory: Path) -> AsyncIterator[Files]:
-    """Give `Files` of the client enrolled in `directory`; commits everything at the end."""
+    """Yield the `Files` of the client enrolled in `directory`, and commit all data on exit."""
     node = ClientNode(directory)
     async with trio.open_nursery() as nursery:
         files = await node.start(nursery)

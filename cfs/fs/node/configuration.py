@@ -1,10 +1,9 @@
-"""The configuration file of a node or client: TOML in, one frozen value out.
+"""Parses, validates and writes `cfs.toml`, the configuration file of a node or client.
 
-A node's file is `cfs.toml` in its directory, written by `cfs cluster init` or `cfs node join` and
-edited by operators, in any editor: sizes, rates and times may be texts as options take them
-(`cache_bytes = "256M"`). Unknown sections, unknown keys and values that cannot be are refused, with
-file, line and the nearest known name. Nothing else reads configuration, and only `cfs.cli` reads
-the environment.
+`cfs cluster init` or `cfs node join` writes the file into the node's directory, and operators edit
+it. Sizes, rates and durations may be strings with units, as on the command line (`cache_bytes =
+"256M"`). Unknown sections, unknown keys and invalid values are refused, with the file, the line and
+the closest known name. No other module parses configuration.
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ ConfigurationError = quantity.ConfigurationError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSection:
-    """`[node]`: who this process is and where it listens."""
+    """`[node]`: the identity and address of this process."""
 
     name: str = ""
-    """Unique among those of its role; its certificate bears it."""
+    """The member name in the certificate, unique within the role."""
     role: str = ""
-    """`meta`, `storage`, `client`, ...: as its token said."""
+    """The role from the join token, such as `meta`, `storage` or `client`."""
     host: str = "127.0.0.1"
     """Name or address at which others reach this node."""
     port: int = 0
     domain: str = ""
-    """What it fails with, the largest unit first: `zone1/rack2/host3`."""
+    """The failure domain, largest unit first: `zone1/rack2/host3`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,13 +58,13 @@ class StorageSection:
     """`[storage]`: the disks of a storage node."""
 
     disks: tuple[str, ...] = ()
-    """Directories, each on a device of its own; relative ones are inside the node directory."""
+    """One data directory per device; relative paths are inside the node directory."""
     reserve_bytes: int = 0
-    """Kept free for deletes and repair; 0: the larger of 64 MiB and 1 % of the disk."""
+    """Space reserved for deletes and repair; 0 means the larger of 64 MiB and 1 % of the disk."""
     scrub_days: float = 14.0
-    """Everything stored is read and verified at least once in so many days."""
+    """Scrub interval: all stored data is verified at least once in this many days."""
     scrub_bytes_per_s: int = 0
-    """What that may take of the disks at most; 0: what is needed to be in time."""
+    """Rate limit of the background scrub; 0 means as fast as the interval requires."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,7 +74,7 @@ class MetaSection:
     pack_after_s: float = 20.0
     """Age at which small files move from the metadata store into segments."""
     scrub_days: float = 14.0
-    """All that metadata nodes keep is read and compared among them once in so many days."""
+    """Interval in days at which the metadata replicas are read and compared."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,51 +82,51 @@ class ClientSection:
     """`[client]`: a mount."""
 
     dirty_bytes: int = 64 << 20
-    """Written but not yet stored data a mount may hold."""
+    """Maximum amount of dirty (written but not yet stored) data in a mount."""
     cache_bytes: int = 64 << 20
-    """Plain chunks kept for reading."""
+    """Size of the read cache of decrypted chunks."""
     flush_s: float = 1.0
-    """Dirty data is stored after this time at the latest."""
+    """Maximum age of dirty data before it is written back."""
     binding: str = "kernel"
-    """How to speak with the kernel: `kernel` (its own protocol) or `pyfuse3`."""
+    """The FUSE binding: `kernel` (built in) or `pyfuse3`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class S3Section:
-    """`[s3]`: the service that `cfs admin backup s3://...` speaks to."""
+    """`[s3]`: the object store for `cfs admin backup s3://...`."""
 
     endpoint: str = ""
-    """Empty: that of AWS in the region."""
+    """URL of the S3 service; empty means AWS."""
     region: str = "us-east-1"
     credentials: str = ""
-    """A file like ~/.aws/credentials, which is taken when this is empty."""
+    """Path of an AWS credentials file; empty means ~/.aws/credentials."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogSection:
-    """`[log]`: where the process writes what happened."""
+    """`[log]`: log level, destination and rotation."""
 
     level: str = "info"
-    """`debug`, `info`, `warning`, `error` or `critical`."""
+    """The log level: `debug`, `info`, `warning`, `error` or `critical`."""
     file: str = ""
-    """Empty: standard error, as systemd wants it. Otherwise rotated by size."""
+    """The log file, rotated by size; empty means standard error, which suits systemd."""
     rotate_bytes: int = 16 << 20
-    """A file is begun anew beyond this."""
+    """Size at which the log file is rotated."""
     keep: int = 5
-    """Files kept beside the newest."""
+    """Number of rotated log files to keep."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetricsSection:
-    """`[metrics]`: what the process answers to monitoring, see [metrics.md](metrics.md)."""
+    """`[metrics]`: the monitoring endpoint; see [metrics.md](metrics.md)."""
 
     listen: str = ""
-    """`HOST:PORT` for `/metrics` and `/health`; whoever reaches it may read them. Empty: none."""
+    """`HOST:PORT` for `/metrics` and `/health`, without authentication; empty disables them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Configuration:
-    """Everything a process is told."""
+    """The complete contents of `cfs.toml`."""
 
     node: NodeSection = field(default_factory=NodeSection)
     storage: StorageSection = field(default_factory=StorageSection)
@@ -143,7 +142,7 @@ def load(path: Path) -> Configuration:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
-        message = f"{path} is not there; run 'cfs cluster init' or 'cfs node join' first"
+        message = f"{path} does not exist; run 'cfs cluster init' or 'cfs node join' first"
         raise ConfigurationError(message) from None
     source = _Source(path, _decoded(path, data))
     sections = {f.name: f for f in dataclasses.fields(Configuration)}
@@ -161,7 +160,7 @@ def load(path: Path) -> Configuration:
 
 
 def dump(configuration: Configuration) -> str:
-    """Give the TOML text of a configuration; only what differs from the defaults, and `[node]`."""
+    """Return a configuration as TOML, omitting default values."""
     lines: list[str] = []
     for section in dataclasses.fields(configuration):
         value = getattr(configuration, section.name)
@@ -177,28 +176,28 @@ def dump(configuration: Configuration) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Source:
-    """A file's text, for messages that name the line."""
+    """The path and text of a configuration file, for errors with line numbers."""
 
     path: Path
     text: str
 
     def tree(self) -> dict[str, Any]:
-        """Parse it. Raises ConfigurationError."""
+        """Parse the text as TOML. Raises ConfigurationError."""
         try:
             return tomllib.loads(self.text)
         except tomllib.TOMLDecodeError as error:
-            found = re.search(r"at line (\d+)", str(error))
+            position = re.search(r"at line (\d+)", str(error))
             lines = self.text.splitlines()
-            number = int(found[1]) if found else len(lines)
+            number = int(position[1]) if position else len(lines)
             line = lines[number - 1].strip() if 0 < number <= len(lines) else ""
-            line = line.replace("\u00a0", "\\u00a0")  # a blank to the eye only
+            line = line.replace("\u00a0", "\\u00a0")  # a no-break space looks like a space
             raise ConfigurationError(
                 f"{self.path}, line {number}, is not TOML: {line}: {error}; "
                 'write KEY = VALUE, text in quotes: host = "a.example"'
             ) from None
 
     def at(self, section: str, key: str = "") -> str:
-        """Name the file and the line where a key of a section stands, as well as it is found."""
+        """Return "FILE, line N" for a key or section, or just the file if it is not found."""
         inside = ""
         for number, line in enumerate(self.text.splitlines(), 1):
             header = re.match(r"\s*\[\s*[\"']?([^\]\"']*?)[\"']?\s*\]", line)
@@ -210,9 +209,9 @@ class _Source:
 
 
 def _decoded(path: Path, data: bytes) -> str:
-    """Read text as editors save it: UTF-8 or UTF-16, marked or not, else an old code page.
+    """Decode a file saved as UTF-8, UTF-16 or in a legacy code page.
 
-    Of the latter only ASCII is sure, so other letters may stand in comments only. Raises
+    The code page is unknown, so it may use non-ASCII characters only in comments. Raises
     ConfigurationError.
     """
     encoding = encoding_of(data)
@@ -220,7 +219,9 @@ def _decoded(path: Path, data: bytes) -> str:
         return _lines(data.decode(encoding))
     except UnicodeDecodeError as error:
         if encoding != "utf-8-sig":
-            raise ConfigurationError(f"{path} is cut or damaged: {error}; write it anew") from None
+            raise ConfigurationError(
+                f"{path} is truncated or damaged: {error}; rewrite it"
+            ) from None
     text = _lines(data.decode("latin-1"))
     for number, line in enumerate(text.split("\n"), 1):
         before = re.match(r"(?:[^#\"']|\"(?:[^\"\\]|\\.)*\"|'[^']*')*", line)
@@ -233,18 +234,18 @@ def _decoded(path: Path, data: bytes) -> str:
 
 
 def _lines(text: str) -> str:
-    """End lines as TOML has them."""
+    """Normalise line endings to LF."""
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _section(source: _Source, name: str, section: type, content: dict[str, Any]) -> Any:
     hints = typing.get_type_hints(section)
-    known = {f.name for f in dataclasses.fields(section)}
+    names = {f.name for f in dataclasses.fields(section)}
     values: dict[str, Any] = {}
     for key, value in content.items():
-        if key not in known:
+        if key not in names:
             raise ConfigurationError(
-                f"{source.at(name, key)}: unknown key '{key}' in [{name}]{nearest(key, known)}"
+                f"{source.at(name, key)}: unknown key '{key}' in [{name}]{nearest(key, names)}"
             )
         try:
             values[key] = _checked(f"{name}.{key}", _typed(f"{name}.{key}", hints[key], value))
@@ -254,51 +255,51 @@ def _section(source: _Source, name: str, section: type, content: dict[str, Any])
 
 
 def _typed(key: str, hint: Any, value: Any) -> Any:
-    """Give a value of the key's type; numbers may be texts with a unit, as options have them."""
+    """Convert a value to its key's type; numbers may be strings with a unit."""
     if isinstance(hint, types.GenericAlias):
         if isinstance(value, list) and all(isinstance(v, str) for v in value):
             return tuple(value)
         raise ConfigurationError(f'{key} must be a list of strings; write ["/srv/1"]')
     if isinstance(value, str) and hint in (int, float):
-        for ending, read in _READ.items():
+        for ending, read in _PARSERS.items():
             if key.endswith(ending):
                 try:
                     value = hint(read(value))
                 except ConfigurationError as error:
-                    message = f"{key} must be {_WRITTEN[hint]}: {error}"
+                    message = f"{key} must be {_TYPE_NAMES[hint]}: {error}"
                     raise ConfigurationError(message) from None
                 break
     if hint is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
     if type(value) is not hint:
-        raise ConfigurationError(f"{key} must be {_WRITTEN[hint]}, not {value!r}")
+        raise ConfigurationError(f"{key} must be {_TYPE_NAMES[hint]}, not {value!r}")
     return value
 
 
-_WRITTEN = {
-    str: "a text in quotes", int: "a whole number", float: "a number", bool: "true or false",
+_TYPE_NAMES = {
+    str: "a quoted string", int: "a whole number", float: "a number", bool: "true or false",
 }  # fmt: skip
-_READ: dict[str, Callable[[str], float]] = {
+_PARSERS: dict[str, Callable[[str], float]] = {
     "_bytes_per_s": parse_rate,
     "_bytes": bytes_of,
     "_days": lambda text: seconds_of(text) / 86_400,
     "_s": seconds_of,
     "": count_of,
 }
-"""How a text is read as a number, by the end of the key's name."""
+"""The parser for a number given as a string, by the suffix of the key."""
 
 
 def _checked(key: str, value: Any) -> Any:
-    """Refuse what a key cannot be."""
+    """Return a value after checking it against its key's choices or range."""
     if key in _CHOICES and value and value.lower() not in _CHOICES[key]:
         near = nearest(value, _CHOICES[key])
         raise ConfigurationError(f"{key} cannot be '{value}'{near}")
     if key == "metrics.listen" and value:
         address_of(value)
     if isinstance(value, int | float) and not isinstance(value, bool):
-        least, most = _RANGES.get(key, (0, math.inf))
-        if not least <= value <= most or math.isinf(value):
-            bounds = f"{least} to {most}" if math.isfinite(most) else f"{least} or more"
+        minimum, maximum = _RANGES.get(key, (0, math.inf))
+        if not minimum <= value <= maximum or math.isinf(value):
+            bounds = f"{minimum} to {maximum}" if math.isfinite(maximum) else f"{minimum} or more"
             raise ConfigurationError(f"{key} cannot be {value}; write {bounds}")
     return value
 
@@ -311,7 +312,7 @@ _RANGES: dict[str, tuple[float, float]] = {
     "log.rotate_bytes": (0, math.inf),
     "log.keep": (0, 1000),
 }
-"""Least and most; others are 0 or more."""
+"""Minimum and maximum of numeric keys; unlisted keys must not be negative."""
 _CHOICES = {
     "node.role": tuple(role.value for role in Role),
     "client.binding": ("kernel", "pyfuse3"),
@@ -319,10 +320,10 @@ _CHOICES = {
 }
 
 
-def nearest(name: str, known: typing.Iterable[str]) -> str:
-    """Say which known name was probably meant, or all that there are."""
-    close = difflib.get_close_matches(name, list(known), n=1)
-    return f"; did you mean '{close[0]}'?" if close else f"; known: {', '.join(sorted(known))}"
+def nearest(name: str, names: typing.Iterable[str]) -> str:
+    """Return a "did you mean" hint for a misspelt name, or list the valid names."""
+    close = difflib.get_close_matches(name, list(names), n=1)
+    return f"; did you mean '{close[0]}'?" if close else f"; known: {', '.join(sorted(names))}"
 
 
 def _toml(value: Any) -> str:

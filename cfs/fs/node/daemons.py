@@ -12,7 +12,7 @@ from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.node import processes
 
 _PATHS = ("--dir", "")
-"""Options of `cfs mount` whose value is a path of this machine; `""`: the mount point."""
+"""Options of `cfs mount` that take a local path; `""` stands for the mount point."""
 _VALUED = ("--dir", "--subdir", "--binding", "--metrics", "--wait")
 
 
@@ -23,12 +23,12 @@ class Daemon:
     pid: int
     mountpoint: str
     directory: Path
-    """Of the client."""
+    """The client's directory."""
     arguments: list[str]
-    """What `cfs` was given, from the word `mount` on."""
+    """The daemon's command-line arguments, starting with `mount`."""
 
     def has(self, option: str) -> bool:
-        """Tell whether the daemon was started with an option."""
+        """Return whether the daemon was started with an option."""
         return option in dict(_options(self.arguments[1:]))
 
     def value(self, option: str) -> str:
@@ -37,19 +37,19 @@ class Daemon:
 
 
 def daemons(mountpoint: Path) -> list[Daemon]:
-    """Find who serves a mount point; one that was replaced is among them until it has ended."""
+    """Find the daemons of a mount point, including a replaced one that has not yet exited."""
     wanted = resolved(mountpoint)
     return [daemon for daemon in all_daemons() if daemon.mountpoint == wanted]
 
 
 def daemons_of(directory: Path) -> list[Daemon]:
-    """Find who serves mounts as the client in a directory."""
+    """Find the mount daemons that use a client directory."""
     wanted = Path(resolved(directory))
     return [daemon for daemon in all_daemons() if daemon.directory == wanted]
 
 
 def all_daemons() -> list[Daemon]:
-    """Find every process of this machine that serves a mount, or stores what was written to one."""
+    """Find all mount daemons on this machine, including those still flushing after unmount."""
     return [
         _daemon(pid, [os.fsdecode(word) for word in words if word])
         for pid, words in processes.command_lines()
@@ -58,7 +58,7 @@ def all_daemons() -> list[Daemon]:
 
 
 def is_connected(pid: int) -> bool:
-    """Tell whether a daemon still has its connection to the kernel."""
+    """Return whether a daemon still has its connection to the kernel."""
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):  # closed since the listing
@@ -76,7 +76,7 @@ def _daemon(pid: int, words: list[str]) -> Daemon:
     try:
         base = str(Path(f"/proc/{pid}/cwd").readlink())
     except OSError:
-        base = "/"  # somebody else's: found by absolute paths only
+        base = "/"  # another user's process: only absolute paths can match
     arguments, named = ["mount"], {"": "", "--dir": ""}
     for option, value in _options(words[words.index("mount") + 1 :]):
         path = option in _PATHS and value

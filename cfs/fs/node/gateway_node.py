@@ -1,4 +1,4 @@
-"""Wires gateways: a client of the cluster, and the services that speak for it."""
+"""Assembles an S3 gateway: a cluster client and the HTTP service on top of it."""
 
 from __future__ import annotations
 
@@ -35,27 +35,27 @@ from cfs.net.http.service import Service
 _LOG = structlog.get_logger()
 
 STOP_S = 60.0
-"""At a stop, requests that are under way may take so long."""
+"""How long in-flight requests may take to finish at shutdown."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where programs find a gateway."""
+    """The listen address, domains and TLS settings of a gateway."""
 
     host: str
-    """Empty: every address of the machine."""
+    """The address to listen on; empty means all addresses."""
     port: int
     domains: tuple[str, ...] = ()
-    """Under which buckets have names of their own."""
+    """The domains for virtual-hosted bucket names."""
     tls: Callable[[], ssl.SSLContext] | None = None
-    """Gives a certificate of the user's; or the cluster's is shown, if `https`."""
+    """Returns the TLS context of an operator-supplied certificate; unused with `https`."""
     https: bool = False
     proxies: tuple[Network, ...] = ()
-    """Load balancers whose forwarding headers are believed."""
+    """Load balancers whose forwarding headers are trusted."""
 
 
-async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: str = "") -> None:
-    """Be a gateway until `nursery` is cancelled; then answer and store what is under way."""
+async def serve(nursery: trio.Nursery, directory: Path, endpoint: Place, metrics: str = "") -> None:
+    """Run a gateway until `nursery` is cancelled, then finish requests and store their data."""
     stopped = trio.Event()
 
     async def watch() -> None:
@@ -71,36 +71,47 @@ async def serve(nursery: trio.Nursery, directory: Path, place: Place, metrics: s
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, partial(clients.s3, meter=meter))
             files = await node.start(own)
-            tls = await _certified(node.process, own, place) if place.https else place.tls
-            listen = partial(Service.run, host=place.host, port=place.port)
+            tls = (
+                await _cluster_certificate(node.process, own, endpoint)
+                if endpoint.https
+                else endpoint.tls
+            )
+            listen = partial(Service.run, host=endpoint.host, port=endpoint.port)
             await serve_s3(
-                node.process, files, listen, stopped, tls=tls, meter=meter, domains=place.domains,
-                proxies=place.proxies,
+                node.process,
+                files,
+                listen,
+                stopped,
+                tls=tls,
+                meter=meter,
+                domains=endpoint.domains,
+                proxies=endpoint.proxies,
                 ready=supervisor.notify_ready,
-            )  # fmt: skip
+            )
             own.cancel_scope.cancel()
 
 
-async def _certified(
-    process: Process, nursery: trio.Nursery, place: Place
+async def _cluster_certificate(
+    process: Process, nursery: trio.Nursery, endpoint: Place
 ) -> Callable[[], ssl.SSLContext]:
-    """Have the cluster make a certificate for the names of this gateway, for as long as it runs."""
+    """Obtain an HTTPS certificate from the cluster's CA, and keep renewing it."""
 
-    async def ask(request: MakeWebCertificate) -> WebCertificate:
+    async def fetch(request: MakeWebCertificate) -> WebCertificate:
         try:
             reply = await process.leader.ask("root.web", request, timeout_s=20)
         except Refused as error:
             if process.member.role == Role.GATEWAY:
                 raise
             raise Refused(
-                f"{process.directory} is a {process.member.role}'s: the cluster makes certificates "
-                "for https for the role gateway only; join with it, or give --certificate"
+                f"{process.directory} belongs to a {process.member.role}: the cluster "
+                "issues HTTPS certificates for the role gateway only; join with that "
+                "role, or use --certificate"
             ) from error
-        made: WebCertificate = reply
-        return made
+        issued: WebCertificate = reply
+        return issued
 
     certificate = ClusterCertificate(
-        await names_of(place.host, place.domains), ask, lambda: process.view.map.authority,
+        await names_of(endpoint.host, endpoint.domains), fetch, lambda: process.view.map.authority,
         process.clock,
     )  # fmt: skip
     await nursery.start(certificate.run)
@@ -108,23 +119,23 @@ async def _certified(
 
 
 async def names_of(host: str, domains: Iterable[str]) -> list[str]:
-    """Give the names and addresses under which programs may find a gateway that listens at `host`.
+    """Return the host names and addresses for a gateway's HTTPS certificate.
 
-    Buckets are names below the domains, and below `localhost`.
+    Wildcards below each domain and below `localhost` cover virtual-hosted buckets.
     """
     names = [name for domain in (*domains, "localhost") for name in (domain, f"*.{domain}")]
     own = host or socket.gethostname()
-    found = [own, "127.0.0.1", "::1"]
+    candidates = [own, "127.0.0.1", "::1"]
     with suppress(OSError):
         for *_, canonical, address in await trio.socket.getaddrinfo(
             own, None, type=socket.SOCK_STREAM, flags=socket.AI_CANONNAME
         ):
-            found += [canonical, str(address[0]).partition("%")[0]]
-    return list(dict.fromkeys([*names, *(name for name in found if is_web_name(name))]))
+            candidates += [canonical, str(address[0]).partition("%")[0]]
+    return list(dict.fromkeys([*names, *(name for name in candidates if is_web_name(name))]))
 
 
 async def serve_beside(node: ClientNode, sock: socket.socket, stopped: trio.Event) -> None:
-    """Serve S3 on a socket that listens, from the process of a mount, until it is to end."""
+    """Serve S3 from a mount daemon on a listening socket, until `stopped` is set."""
     async with trio.open_nursery() as nursery:
         files = await node.another(nursery)
         meter, listen = Meter(), partial(Service.serve, sockets=[sock])
@@ -139,9 +150,9 @@ async def serve_s3(
     stop_s: float = STOP_S, domains: Iterable[str] = (), proxies: Iterable[Network] = (),
     ready: Callable[[], None] = lambda: None,
 ) -> None:  # fmt: skip
-    """Answer S3 from a client until `stopped`; then open requests have `stop_s`, and it closes."""
+    """Serve S3 until `stopped`, allow requests `stop_s` to finish, then close the client."""
 
-    async def ask() -> Access | None:
+    async def fetch() -> Access | None:
         reply = await process.leader.ask("root.keys", GetVolumeKeys(access=True), timeout_s=20)
         table: Access | None = reply.access
         if table is None and process.member.role == Role.READER:
@@ -151,7 +162,7 @@ async def serve_s3(
     async def groups(key: Key) -> tuple[int, ...] | None:
         return await process.threads.run(current_groups, key.user, key.uid)
 
-    access = AccessTable(ask, groups)
+    access = AccessTable(fetch, groups)
     gateway = Gateway(
         files=files, access=access, clock=process.clock, threads=process.threads,
         entropy=process.entropy, hosts=Hosts(domains), proxies=TrustedProxies(proxies),

@@ -1,4 +1,4 @@
-"""Where log lines go: structlog, one event a line, `noun_verb` and fields.
+"""Configures structlog: one line per event, with a `noun_verb` name and fields.
 
 To standard error for systemd and terminals, or to a file that rotates by size.
 """
@@ -16,7 +16,7 @@ from cfs.fs.node.configuration import LogSection
 
 
 def configure(section: LogSection, directory: Path | None = None) -> None:
-    """Send structlog's events where `section` says; a relative file lies in `directory`."""
+    """Configure logging from the `[log]` section; a relative file is inside `directory`."""
     handler: logging.Handler
     if section.file:
         path = Path(section.file)

@@ -1,13 +1,12 @@
-"""What a process keeps of freed memory, and what goes back.
+"""Tunes how much freed memory a process keeps, and returns the rest to the system.
 
-Data passes through buffers of megabytes. Fresh pages cost 0.25 ms/MiB and more on a virtual
-machine; with what is kept here a sequential write took 0.24 instead of 0.43 s of system time for
-384 MiB. Only glibc has these switches; elsewhere nothing changes.
+Data passes through buffers of several megabytes. Faulting in fresh pages costs 0.25 ms/MiB or more
+on a virtual machine. Keeping freed memory cut the system time of a 384 MiB sequential write from
+0.43 s to 0.24 s. Only glibc has these settings; elsewhere nothing changes.
 
-Python frees an object when nothing refers to it any more, but objects that refer to each other only
-when it looks for them, which it does by their number. A few hundred of them can hold gigabytes. On
-the data path there are none (`tests/sim/cycles.py`); what an error leaves with its traceback is
-looked for here when the memory in use has grown.
+Python frees reference cycles only in a garbage collection, which is triggered by object counts, so
+a few hundred objects can hold gigabytes. The data path creates no cycles (`tests/sim/cycles.py`),
+but tracebacks do. This module therefore runs a collection when memory use has grown.
 """
 
 from __future__ import annotations
@@ -26,27 +25,29 @@ _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
 """Options of mallopt(3)."""
 TRIM_S = 30.0
 GROWN_BYTES = 64 << 20
-"""So much more than after the last look is worth another, some 0.1 s for a million objects."""
+"""Memory growth that triggers a garbage collection (about 0.1 s per million objects)."""
 
 
 class Memory(NamedTuple):
-    """What one kind of process keeps."""
+    """The malloc settings for one kind of process."""
 
     arenas: int
-    """More than one: threads that allocate at once do not wait for each other. But malloc_trim
-    leaves the end of every arena but the first as it is."""
+    """The number of malloc arenas.
+
+    More arenas reduce contention between threads, but malloc_trim only shrinks the first.
+    """
     kept_bytes: int
-    """Left free at the end of the first arena for the next buffers."""
+    """Free memory kept at the end of the first arena for future buffers."""
 
 
 DATA = Memory(arenas=2, kept_bytes=32 << 20)
-"""Native code allocates in many threads, and buffers are large."""
+"""Settings for data processes, whose native code allocates large buffers in many threads."""
 METADATA = Memory(arenas=1, kept_bytes=8 << 20)
-"""The threads that write the log and LMDB left up to 64 MiB free in an arena of their own."""
+"""Settings for metadata nodes, where a second arena wasted up to 64 MiB."""
 
 
 def keep_freed(memory: Memory) -> None:
-    """Have malloc keep freed buffers instead of giving them back and faulting them in again."""
+    """Configure malloc to keep freed buffers, which avoids faulting them in again."""
     with contextlib.suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
         libc.mallopt(_MMAP_THRESHOLD, 1 << 30)
@@ -55,20 +56,20 @@ def keep_freed(memory: Memory) -> None:
 
 
 async def give_back(memory: Memory, used: Callable[[], int] = rss_anon_bytes) -> None:
-    """Return to the system, now and then, what was freed between blocks in use; for ever.
+    """Periodically return free heap memory to the system, until cancelled.
 
-    A start that replays a long log, or an hour of large files, leaves that behind: a metadata node
-    that had replayed 88 MB kept 177 MB for good. It takes some milliseconds, in a thread. When more
-    than `GROWN_BYTES` have come since the last look, Python looks for cycles first.
+    Replaying a long log or streaming large files fragments the heap: a metadata node that had
+    replayed 88 MB kept 177 MB indefinitely. Trimming takes a few milliseconds, in a thread. A
+    garbage collection runs first if memory has grown by more than `GROWN_BYTES`.
     """
-    left = used()
+    baseline = used()
     while True:
         await trio.sleep(TRIM_S)
-        grown = used() > left + GROWN_BYTES
+        grown = used() > baseline + GROWN_BYTES
         if grown:
             gc.collect()
         await trio.to_thread.run_sync(_trim, memory.kept_bytes)
-        left = used() if grown else min(left, used())
+        baseline = used() if grown else min(baseline, used())
 
 
 def _trim(kept_bytes: int) -> None:

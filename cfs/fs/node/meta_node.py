@@ -1,4 +1,4 @@
-"""Wires a metadata node: Raft host, shard service, root group."""
+"""Assembles a metadata node: Raft host, shard service and root group."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class MetaNode:
         )
 
     def _data(self, uploader: Uploader) -> DataPath:
-        """Give the root leader's way to segments."""
+        """Build the data path through which the root leader reads and writes segments."""
         return DataPath(
             reader=Fragments(
                 client=FragmentClient(self.process.pool),
@@ -151,11 +151,11 @@ class MetaNode:
                 counters=ReadCounters(),
             ),
             uploader=uploader,
-            ready=self._have_session,
+            ready=self._ensure_session,
         )
 
     def _open(self, directory: Path, *, rebuilt: bool) -> None:
-        """Open log and state. Raises Corrupt, or Refused (another's, none); both say what to do."""
+        """Open the log and state. Raises Corrupt, or Refused if they are missing or foreign."""
         process = self.process
         log_directory = process.ports.log_directory()
         member = process.member
@@ -167,7 +167,7 @@ class MetaNode:
             must_be=votes(process.view.map, member.node_id) and process.home.genesis() is None,
             rebuilt=rebuilt,
             advice=(
-                f"mount its disk, then start {member.name}; if the log is lost for good: "
+                f"mount its disk, then start {member.name}; if the log is permanently lost: "
                 f"cfs node rebuild-meta --dir {directory}"
             ),
         )
@@ -181,13 +181,14 @@ class MetaNode:
             self.state = State(self.store)
         except (Corrupt, lmdb.Error, *UNREADABLE) as error:
             raise Corrupt(
-                f"what {process.member.name} keeps is damaged ({error}); nothing is lost while its "
-                f"peers are there: run 'cfs node rebuild-meta --dir {directory}', then start it"
+                f"the metadata of {process.member.name} is damaged ({error}); nothing "
+                "is lost if its peers are intact: run 'cfs node rebuild-meta --dir "
+                f"{directory}', then start it"
             ) from error
 
     @property
     def handlers(self) -> Mapping[str, Handler]:
-        """Every method a metadata node answers."""
+        """The RPC handlers of a metadata node, by method name."""
         return {
             **self.service.handlers,
             **self.journals.handlers,
@@ -199,7 +200,7 @@ class MetaNode:
         }
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """Serve until cancelled. Raises what makes going on impossible, by name."""
+        """Run the metadata node until it is cancelled or hits a fatal error."""
         process = self.process
         server = await process.listen(self.handlers)
         self._heartbeat = HeartbeatSender(
@@ -234,14 +235,14 @@ class MetaNode:
         await server.run()
 
     def _show(self, page: Page) -> None:
-        beat = self._heartbeat.last
-        if beat is not None:
+        heartbeat = self._heartbeat.last
+        if heartbeat is not None:
             writes, packed = self.host.writer.writes, self.packer.packed_chunks
-            nodes.meta(page, beat, log_writes=writes, packed=packed)
+            nodes.meta(page, heartbeat, log_writes=writes, packed=packed)
             self._cluster.show(page)
 
     def counters(self) -> dict[str, int]:
-        """Give what this process counts."""
+        """Return this process's counters for the heartbeat."""
         return {
             **self.process.counters.snapshot(),
             "chunks_packed": self.packer.packed_chunks,
@@ -249,9 +250,9 @@ class MetaNode:
         }
 
     async def _connect(self, nursery: trio.Nursery) -> Files:
-        """Make a client for a job, one that lives in `nursery`."""
+        """Create a file system client for a job; it runs until `nursery` ends."""
 
-        def known(files: Files) -> None:
+        def register(files: Files) -> None:
             self._clients.append(files)
             nursery.start_soon(forget, files)
 
@@ -261,7 +262,7 @@ class MetaNode:
             finally:
                 self._clients.remove(files)
 
-        return await connect(self.process, nursery, known, beside=True)
+        return await connect(self.process, nursery, register, beside=True)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
         for files in self._clients:
@@ -274,17 +275,17 @@ class MetaNode:
             return RootMachine()
         return Shard(self.process.view.map.site, group - 1)
 
-    async def _pack(self, led: object) -> None:
-        await self._have_session()
-        await self.packer.run(led)  # type: ignore[arg-type]
+    async def _pack(self, leader: object) -> None:
+        await self._ensure_session()
+        await self.packer.run(leader)  # type: ignore[arg-type]
 
-    async def _have_session(self) -> None:
-        """Wait until the uploader may name segments."""
+    async def _ensure_session(self) -> None:
+        """Wait until the uploader has the session that it needs to allocate segment ids."""
         while not self._session:
             try:
                 name = f"packer of {self.process.member.name}"
                 reply = await self.process.leader.ask("root.session", root.NewSession(client=name))
-                # what the dedupe index says is believed with proof only
+                # The keys are needed to verify hits in the deduplication index.
                 self._uploader.sealer = await VolumeKeys(self.process).sealer()
                 self._session = reply.session
             except CfsError as error:
@@ -293,7 +294,7 @@ class MetaNode:
 
 
 def _older_mounts(peers: Iterable[Peer]) -> list[str]:
-    """Name some mounts whose software is older than this one's."""
+    """Return the names of up to `MOUNTS_MAX` connected mounts that run an older release."""
     newest = levels.newest()
     names = {p.name for p in peers if p.newest < newest and p.role in (Role.CLIENT, Role.READER)}
     return sorted(names)[:MOUNTS_MAX]

@@ -1,9 +1,9 @@
-"""`/metrics` and `/health` of a process, where its configuration or `--metrics` says so.
+"""Serves `/metrics` and `/health` at the address from `cfs.toml` or `--metrics`.
 
-    GET /metrics   200, figures for Prometheus: `cfs.fs.metrics`
-    GET /health    200 when the process can do its job, else 503; JSON says why
+    GET /metrics   200, with metrics for Prometheus (`cfs.fs.metrics`)
+    GET /health    200 if the process is healthy, otherwise 503 with the reason as JSON
 
-Whoever reaches the address may read both; nothing can be changed there.
+Both routes are read-only and unauthenticated.
 """
 
 from __future__ import annotations
@@ -27,39 +27,38 @@ from cfs.net.http.service import Service
 _LOG = structlog.get_logger()
 
 RETRY_S = 0.2
-_WORDS = b"/metrics  figures for Prometheus\n/health   whether this process can do its job\n"
+_INDEX = b"/metrics  metrics for Prometheus\n/health   health check of this process\n"
 
 Show = Callable[[Page], None]
-Ailment = Callable[[], str]
+HealthCheck = Callable[[], str]
 
 
 class Watched:
-    """What is answered about one process.
+    """The HTTP handler for one process's `/metrics` and `/health`.
 
-    `show` puts what is special to its role on a page; `ailment` says why it cannot do its job, or
-    nothing.
+    `show` adds the metrics of the role. `health_error` returns why the process is unhealthy, or "".
     """
 
-    def __init__(self, process: Process, show: Show, ailment: Ailment) -> None:
+    def __init__(self, process: Process, show: Show, health_error: HealthCheck) -> None:
         self._process = process
         self._show = show
-        self._ailment = ailment
+        self._health_error = health_error
 
     async def answer(self, request: Request) -> Response:
         """See `cfs.net.http.message.Answer`."""
         if request.method not in {"GET", "HEAD"}:
-            return _text(405, b"only GET is answered here\n", {"allow": "GET, HEAD"})
+            return _text(405, b"only GET and HEAD are allowed\n", {"allow": "GET, HEAD"})
         match request.path.rstrip("/"):
             case "/metrics":
                 return Response(headers={"content-type": CONTENT_TYPE}, body=self.page().encode())
             case "/health":
                 return self.health()
             case "":
-                return _text(200, _WORDS)
-        return _text(404, b"not here; there are:\n" + _WORDS)
+                return _text(200, _INDEX)
+        return _text(404, b"not found; available routes:\n" + _INDEX)
 
     def page(self) -> str:
-        """Give the text of `/metrics`."""
+        """Returnthe text of `/metrics`."""
         process, page = self._process, Page()
         common.itself(
             page,
@@ -73,31 +72,31 @@ class Watched:
         return page.text()
 
     def health(self) -> Response:
-        """Answer `/health`."""
-        reason = self._ailment()
-        told = {
+        """Return the response to `/health`."""
+        reason = self._health_error()
+        body = {
             "status": "failing" if reason else "ok",
             "role": self._process.member.role,
             "node": self._process.member.name,
             "version": VERSION,
         }
         if reason:
-            told["reason"] = reason
+            body["reason"] = reason
         return Response(
             status=503 if reason else 200,
             headers={"content-type": "application/json", "cache-control": "no-store"},
-            body=json.dumps(told, ensure_ascii=False).encode(errors="replace") + b"\n",
+            body=json.dumps(body, ensure_ascii=False).encode(errors="replace") + b"\n",
         )
 
 
 async def serve(
-    process: Process, show: Show, ailment: Ailment, *, patience_s: float = 0.0,
+    process: Process, show: Show, health_error: HealthCheck, *, patience_s: float = 0.0,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:  # fmt: skip
-    """Answer until cancelled. Raises ProcessError when the address cannot be had.
+    """Serve the monitoring routes until cancelled. Raises ProcessError if binding fails.
 
-    With `patience_s` it counts as started at once and tries for so long: the process that has the
-    address is ending. What fails then is only logged.
+    With `patience_s`, the task reports itself started immediately and retries for that long, while
+    the previous process releases the address. A failure is then only logged.
     """
     host, port = address_of(process.metrics)
     deadline = trio.current_time() + patience_s
@@ -106,13 +105,13 @@ async def serve(
         task_status = trio.TASK_STATUS_IGNORED
     while True:
         service = Service(
-            Watched(process, show, ailment).answer, name="metrics", log_level="debug",
+            Watched(process, show, health_error).answer, name="metrics", log_level="debug",
             entropy=process.entropy,
         )  # fmt: skip
         try:
             await service.run(host, port, task_status=task_status)
         except Unavailable as error:
-            message = f"/metrics: {error}; see 'ss -ltnp' for who has it"
+            message = f"/metrics: {error}; 'ss -ltnp' shows which process uses the port"
             if not patience_s:
                 raise ProcessError(message) from None
             if trio.current_time() >= deadline:

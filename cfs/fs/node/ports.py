@@ -1,7 +1,7 @@
-"""What a process asks of the machine it runs on, in one value: the real one here, or a simulator's.
+"""The interface between a process and its machine: disks, network, clock and threads.
 
-The role modules reach the machine through nothing else, so that the whole of their wiring runs
-unchanged under the simulator (`tests/sim`).
+The role modules reach the machine only through `Ports`, so they run unchanged under the simulator
+(`tests/sim`).
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ class Network(Transport, Protocol):
     """A transport whose identity can be replaced while it is in use."""
 
     def reload(self, identity: Identity) -> None:
-        """Show another certificate from now on."""
+        """Present a new certificate on future connections."""
         ...
 
 
 class Ports(Protocol):
-    """The machine, as one process sees it."""
+    """The machine resources available to one process, real or simulated."""
 
     home: NodeDirectory
     configuration: Configuration
@@ -48,10 +48,10 @@ class Ports(Protocol):
     inline_log: bool
     """Write a metadata node's log in the event loop: for the simulator."""
     meta_reserve_bytes: int
-    """Preallocated for a metadata node's log, and again for its state, against a full disk."""
+    """Space preallocated for each of the metadata log and state, for use on a full disk."""
 
     def network(self, counters: Counters) -> Network:
-        """Give the transport that shows this node's identity."""
+        """Return a transport that authenticates with this node's identity."""
         ...
 
     def log_directory(self) -> Directory:
@@ -63,20 +63,20 @@ class Ports(Protocol):
         ...
 
     def disks(self) -> Sequence[DiskPlace | DiskPath]:
-        """Say where a storage node's disks should be."""
+        """Return the configured locations of a storage node's disks."""
         ...
 
     def note(self, name: str) -> Note:
-        """Give a small file of the node's directory."""
+        """Return a handle for a small state file in the node's directory."""
         ...
 
     def memory_bytes(self) -> int:
-        """Give this process's anonymous memory."""
+        """Returnthis process's anonymous memory."""
         ...
 
 
 class SystemPorts:
-    """The machine itself; the process lives in `directory`."""
+    """The real machine's resources, for the process whose node directory is `directory`."""
 
     inline_log = False
     meta_reserve_bytes = 32 << 20

@@ -1,7 +1,7 @@
-"""What every CFS process is made of: identity, transport, cluster view, connections.
+"""The parts common to all CFS processes: identity, transport, cluster view, connections.
 
-The role modules (`meta_node`, `storage_node`, `client_node`) add theirs. Wiring happens here and
-there only; everything below is handed what it needs.
+The role modules (`meta_node`, `storage_node`, `client_node`) add their own parts and pass each
+component its dependencies.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
     from cfs.fs.metrics.page import Page
 
 BEFORE_STOP_S = 3.0
-GARBAGE = 50_000, 20, 50
-"""Objects more than before, and rounds of one generation, after which Python looks for cycles."""
+GC_THRESHOLDS = 50_000, 20, 50
+"""Garbage collector thresholds of long-running processes; see `gc.set_threshold`."""
 
 
 class Process:
-    """One process of a cluster, by its node directory; `ports`: the machine it runs on."""
+    """A cluster member's process, built from its node directory and the machine's `ports`."""
 
     def __init__(
         self,
@@ -65,14 +65,14 @@ class Process:
         self.outgrown = Outgrown()
         self.usage = Usage()
         self.metrics = self.configuration.metrics.listen
-        """Where `/metrics` and `/health` are answered; empty: nowhere."""
+        """The listen address for `/metrics` and `/health`; empty disables them."""
         self.started_ms = self.clock.time_ns() // 1_000_000
         self.transport = self.ports.network(self.counters)
-        known = self.home.load_map()
-        if known is None:
+        cluster_map = self.home.load_map()
+        if cluster_map is None:
             raise NotFound(f"{directory} holds no cluster map; enrol it again")
         self.view = ClusterView(
-            known, node_id=self.member.node_id, save=self.home.save_map, threads=self.threads
+            cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=self.threads
         )
         self.pool = Pool(
             transport=self.transport,
@@ -94,7 +94,7 @@ class Process:
         try:
             listener = await self.transport.listen(self.member.host, self.member.port)
         except Unavailable as error:
-            message = f"{error}; see 'ss -ltnp' for who has it"
+            message = f"{error}; 'ss -ltnp' shows which process uses the port"
             raise processes.ProcessError(message) from None
         server = Server(
             listener=listener,
@@ -110,18 +110,18 @@ class Process:
         return server
 
     async def observe(
-        self, nursery: trio.Nursery, show: Callable[[Page], None], ailment: Callable[[], str],
+        self, nursery: trio.Nursery, show: Callable[[Page], None], health_error: Callable[[], str],
         *, patience_s: float = 0.0,
     ) -> None:  # fmt: skip
-        """Answer `/metrics` and `/health` in `nursery` if that is wanted; see `cfs.fs.node.metrics`."""
+        """Serve `/metrics` and `/health` in `nursery`, if an address is configured."""
         if self.metrics:
-            serve = importlib.import_module("cfs.fs.node.metrics").serve  # most do without
+            serve = importlib.import_module("cfs.fs.node.metrics").serve  # rarely needed
             await nursery.start(
-                functools.partial(serve, self, show, ailment, patience_s=patience_s)
+                functools.partial(serve, self, show, health_error, patience_s=patience_s)
             )
 
     async def renew(self) -> None:
-        """Keep the certificate in force: at half of its life, and when the authority changed."""
+        """Renew the certificate at half of its lifetime, and whenever the CA changes."""
         await Renewal(
             home=self.home,
             view=self.view,
@@ -137,16 +137,16 @@ def configuration_of(directory: Path) -> Configuration:
     return load(directory / FILE_NAME)
 
 
-def _put_off(*numbers: signal.Signals) -> list[int]:
-    """Let signals that come while nobody listens end nothing; give those that came.
+def _defer_signals(*numbers: signal.Signals) -> list[int]:
+    """Record signals that arrive while no receiver is open, in the returned list.
 
-    At the start they are heard a moment later. At the end the process ends anyhow, and killed
-    before it has said so, it would count as one that lost something.
+    At startup they are handled a moment later. At shutdown the process is exiting anyway, and if it
+    were killed before recording a clean exit, it would be reported as having lost data.
     """
-    came: list[int] = []
+    received: list[int] = []
     for number in numbers:
-        signal.signal(number, lambda number, _frame: came.append(number))
-    return came
+        signal.signal(number, lambda number, _frame: received.append(number))
+    return received
 
 
 def run_until_signal(
@@ -158,28 +158,28 @@ def run_until_signal(
     before_stop: Callable[[], Awaitable[None]] | None = None,
     memory: Memory = DATA,
 ) -> None:
-    """Run `main(nursery)` until SIGTERM or SIGINT; claims the directory, configures logs.
+    """Claim the directory, set up logging and run `main(nursery)` until SIGTERM or SIGINT.
 
-    Without `claim`, `main` does: another process has the directory still. After the signal a node
-    waits for mounts here that still store (`stopping`); then `before_stop` has `BEFORE_STOP_S` to
-    take leave.
+    If `claim` is false, another process still holds the directory, and `main` claims it later.
+    After the signal, a node waits for local mounts that are still flushing (`stopping`). Then
+    `before_stop` may run for `BEFORE_STOP_S`.
 
-    What ends it otherwise is logged, left with the claim (`processes.failure`), and raised.
+    Any error is logged, recorded in the pid file (`processes.failure`) and raised.
     """
-    from cfs.fs.node import logs  # noqa: PLC0415 - short commands do without
+    from cfs.fs.node import logs  # noqa: PLC0415 - short commands do not need it
 
     configuration = configuration_of(directory)
     logs.configure(configuration.log, directory)
     if claim:
         processes.claim(directory)
-    # a node's files are its own; what a mount tells the system, others are to read
+    # A node's files are private, but a mount's entries in system tables must be readable.
     os.umask(0o022 if name == "client" else 0o077)
-    tempfile.tempdir = str(directory)  # the system's may be small, or in memory
+    tempfile.tempdir = str(directory)  # the system's temporary directory may be small, or in memory
     keep_freed(memory)
-    gc.freeze()  # what is imported stays
-    gc.set_threshold(*GARBAGE)
+    gc.freeze()  # imported objects are never garbage
+    gc.set_threshold(*GC_THRESHOLDS)
 
-    early = _put_off(signal.SIGTERM, signal.SIGINT)
+    early = _defer_signals(signal.SIGTERM, signal.SIGINT)
 
     async def supervise() -> None:
         async with trio.open_nursery() as nursery:
@@ -198,14 +198,14 @@ def run_until_signal(
                     break
             nursery.cancel_scope.cancel()
 
-    from cfs.fs.node.version import VERSION  # noqa: PLC0415 - short commands do without
+    from cfs.fs.node.version import VERSION  # noqa: PLC0415 - slow import
 
     LOG.info("process_start", role=name, directory=str(directory), version=VERSION)
     try:
         trio.run(supervise, strict_exception_groups=True)
     except BaseException as error:
-        why = str(cause_of(error) or repr(error))
-        LOG.critical("process_failed", role=name, error=why)
-        processes.leave(directory, why)
+        reason = str(cause_of(error) or repr(error))
+        LOG.critical("process_failed", role=name, error=reason)
+        processes.leave(directory, reason)
         raise
     processes.leave(directory)

@@ -1,10 +1,9 @@
-"""Starting, finding and stopping the processes of a node directory.
+"""Starts, finds and stops the process of a node directory.
 
-A serving process holds `run.pid` in its node directory: its process id and start time, so that a
-reused id is never taken for it; when it ends it adds how. Without that it was killed.
-
-`cfs up` and `cfs mount` start processes that outlive the terminal; under systemd the unit does that
-instead and `cfs serve` stays in the foreground.
+A running process writes its pid and start time to `run.pid`, so that a reused pid is never mistaken
+for it. On exit it appends the outcome; if that line is missing, it was killed. `cfs up` and `cfs
+mount` start processes that outlive the terminal. Under systemd, `cfs serve` stays in the
+foreground.
 """
 
 from __future__ import annotations
@@ -33,26 +32,26 @@ class ProcessError(CfsError):
 
 
 def claim(directory: Path) -> None:
-    """Write this process into `directory`. Raises ProcessError when another one runs there."""
+    """Write this process's pid file. Raises ProcessError if the directory is in use."""
     other = running(directory)
     if other is not None and other != os.getpid():
-        raise ProcessError(f"{directory} is in use by process {other}; that has to end first")
+        raise ProcessError(f"{directory} is in use by process {other}; stop that process first")
     (directory / PID_FILE).write_text(f"{os.getpid()} {_start_time(os.getpid())}\n")
 
 
 def leave(directory: Path, why: str = "") -> None:
-    """Add to the claim of this process that it ends, and `why` if not as it should."""
+    """Record this process's exit in its pid file; `why` is the error, if any."""
     if running(directory) == os.getpid():
         with contextlib.suppress(OSError), (directory / PID_FILE).open("a") as claimed:
             claimed.write(f"{_ENDED} {why.splitlines()[0] if why else ''}\n")
 
 
 def failure(directory: Path) -> str | None:
-    """Tell why the last process on `directory` ended as it should not; None: it did not."""
+    """Return why the directory's last process failed, or None if it did not fail."""
     try:
         lines = (directory / PID_FILE).read_text().splitlines()
     except OSError:
-        return None  # it gave its work to another one
+        return None  # it handed over to a successor
     if running(directory) is not None:
         return None
     word, _, why = lines[-1].partition(" ") if lines else ("", "", "")
@@ -60,14 +59,14 @@ def failure(directory: Path) -> str | None:
 
 
 def running(directory: Path) -> int | None:
-    """Give the id of the process that runs on `directory`, if one does."""
+    """Return the pid of the process that runs in a node directory, or None."""
     try:
         words = (directory / PID_FILE).read_text().split()
         pid, started = int(words[0]), words[1]
     except FileNotFoundError:
         return None
     except (OSError, ValueError, IndexError):
-        return _by_command_line(directory)  # the disk below it died, or was cut in the middle
+        return _by_command_line(directory)  # the disk failed, or the pid file is truncated
     return pid if _start_time(pid) == started else None
 
 
@@ -81,7 +80,7 @@ def _by_command_line(directory: Path) -> int | None:
 
 
 def command_lines() -> Iterator[tuple[int, list[bytes]]]:
-    """Yield the id and the words of every process that still is there."""
+    """Yield the pid and command-line arguments of every process."""
     for entry in Path("/proc").iterdir():
         if not entry.name.isdigit():
             continue
@@ -98,11 +97,11 @@ def environment_of(pid: int) -> dict[str, str]:
         variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     except OSError:
         return {}
-    return dict(os.fsdecode(one).split("=", 1) for one in variables if b"=" in one)
+    return dict(os.fsdecode(variable).split("=", 1) for variable in variables if b"=" in variable)
 
 
 def alive(pid: int) -> bool:
-    """Tell whether a process is there and has not ended."""
+    """Return whether a process exists and is not a zombie."""
     return _start_time(pid) is not None
 
 
@@ -110,13 +109,12 @@ def start(
     arguments: list[str], directory: Path, output: Path | None, *, patience_s: float = 60.0,
     tries: int = 2, environment: Mapping[str, str] | None = None,
 ) -> int:  # fmt: skip
-    """Start `cfs ARGUMENTS` in the background; its output goes to `output`. Give its id.
+    """Start `cfs ARGUMENTS` in the background, writing to `output`, and return its pid.
 
-    Without `output` it shares the output of this process, which is the journal in a systemd unit.
-
-    One that a signal ended is tried again, as systemd would: LMDB may crash on a damaged index,
-    which is built anew at the next start. It neither keeps the present directory busy nor takes
-    modules from there, so paths in `arguments` are absolute.
+    Without `output` it shares this process's output, which is the journal in a systemd unit. A
+    process killed by a signal is restarted, as systemd would do: LMDB may crash on a damaged index,
+    which the next start rebuilds. The child neither keeps the working directory busy nor imports
+    from it, so paths in `arguments` must be absolute.
     """
     if output is not None:
         output.parent.mkdir(parents=True, exist_ok=True)
@@ -140,7 +138,7 @@ def start(
             )  # fmt: skip
         if code is not None:
             why = "see the journal" if output is None else last_line(output)
-            raise ProcessError(f"'cfs {' '.join(arguments)}' ended at once: {why}")
+            raise ProcessError(f"'cfs {' '.join(arguments)}' exited at startup: {why}")
         if time.monotonic() > deadline:
             log = output or "the journal"
             raise ProcessError(f"'cfs {' '.join(arguments)}' did not start; see {log}")
@@ -149,7 +147,7 @@ def start(
 
 
 def stop(directory: Path, *, patience_s: float) -> bool:
-    """End the process on `directory`, by force after `patience_s`; False when none ran."""
+    """Stop a directory's process, with SIGKILL after the timeout; False if none was running."""
     pid = running(directory)
     if pid is None:
         return False
@@ -163,11 +161,11 @@ def stop(directory: Path, *, patience_s: float) -> bool:
             if running(directory) != pid:
                 return True
             time.sleep(_POLL_S)
-    raise ProcessError(f"process {pid} on {directory} does not end; see 'ps {pid}'")
+    raise ProcessError(f"process {pid} on {directory} does not exit; see 'ps {pid}'")
 
 
 def _start_time(pid: int) -> str | None:
-    """Give a process's start time in clock ticks since boot; None when it is gone or a zombie."""
+    """Return a process's start time in ticks since boot, or None if it has exited."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -177,7 +175,7 @@ def _start_time(pid: int) -> str | None:
 
 
 def last_line(output: Path) -> str:
-    """Give the last line a process wrote; a disk that died says nothing."""
+    """Return the last line of an output file, or "no message" if there is none to read."""
     try:
         lines = output.read_text(errors="replace").strip().splitlines()
     except OSError:

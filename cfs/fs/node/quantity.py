@@ -1,8 +1,8 @@
-"""Values as people write them, for options and for `cfs.toml`: one function for each type.
+"""Parsers for the sizes, rates, durations and addresses in options and `cfs.toml`.
 
-Each takes the forms that are in use (`10G`, `10 GiB`, `1,5 TB`, `1 000 000`; `7d`, `1h30m`,
-`2 weeks`) and refuses by name what could mean two things (`1,500 G`, `30` as a time). A K is 1024,
-as for `ls -h` and `df -h`, also of things that are counted.
+They accept the common forms (`10G`, `10 GiB`, `1,5 TB`, `1 000 000`; `7d`, `1h30m`, `2 weeks`) and
+refuse ambiguous ones (`1,500 G`, or `30` as a duration). K is 1024, as in `ls -h` and `df -h`, even
+for counts.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from cfs.core.errors import CfsError
 PORT_MAX = 65535
 HOST_MAX = 253
 NAME_MAX = 255
-"""Bytes; certificates take no more (`cfs.net.certificates`)."""
+"""Maximum length of a member name in bytes, limited by `cfs.net.certificates`."""
 FRAGMENTS_MAX = 32
 _SCALE = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50}
 _TIMES_S = {
@@ -31,29 +31,29 @@ _NUMBER = r"\d(?:[\d., _']*\d)?\s*"
 
 
 class ConfigurationError(CfsError):
-    """What was typed may not be; the message names the value and the remedy."""
+    """An option or configuration value is invalid; the message names it and the remedy."""
 
     exit_code = 2
 
 
 def bytes_of(text: str) -> int:
-    """Read a size: `10G`, `10 GiB`, `1,5 TB`, `500 bytes`. Raises ConfigurationError."""
+    """Parse a size: `10G`, `10 GiB`, `1,5 TB`, `500 bytes`. Raises ConfigurationError."""
     return _bytes(text, "size", "10G, 1.5T, 800K or a number of bytes")
 
 
 def parse_rate(text: str) -> int:
-    """Read `50M`, `1.5GiB/s`, `0` or `none` as bytes a second (0: no bound).
+    """Parse `50M`, `1.5GiB/s`, `0` or `none` as bytes per second (0 is unlimited).
 
     Raises ConfigurationError.
     """
-    if _plain(text).lower() == "none":
+    if _normalised(text).lower() == "none":
         return 0
-    bare = re.sub(r"\s*(/\s*s(ec(ond)?)?|ps)$", "", _plain(text), flags=re.IGNORECASE)
-    return _bytes(bare, "rate", "50M, 1.5G, 800K or none (a second)", typed=text)
+    bare = re.sub(r"\s*(/\s*s(ec(ond)?)?|ps)$", "", _normalised(text), flags=re.IGNORECASE)
+    return _bytes(bare, "rate", "50M, 1.5G, 800K (per second) or none", typed=text)
 
 
 def rate_text(rate: int) -> str:
-    """Write a rate the way people read it."""
+    """Format a rate in bytes per second, such as `50M/s`."""
     if rate == 0:
         return "none"
     for unit in ("", "K", "M", "G", "T"):
@@ -63,44 +63,44 @@ def rate_text(rate: int) -> str:
 
 
 def count_of(text: str) -> int:
-    """Read how many: `100000`, `1 000 000`, `2M`. Raises ConfigurationError."""
-    match = re.fullmatch(rf"({_NUMBER})([KMGT]?)", _plain(text), re.IGNORECASE)
+    """Parse a count: `100000`, `1 000 000`, `2M`. Raises ConfigurationError."""
+    match = re.fullmatch(rf"({_NUMBER})([KMGT]?)", _normalised(text), re.IGNORECASE)
     if match is None:
-        raise ConfigurationError(f"'{text}' is no number; write 100000, 500K or 2M")
-    return _whole(_number(match[1], text) * _SCALE[match[2].upper()], text)
+        raise ConfigurationError(f"'{text}' is not a number; write 100000, 500K or 2M")
+    return _to_int(_number(match[1], text) * _SCALE[match[2].upper()], text)
 
 
 def seconds_of(text: str) -> int:
-    """Read how long: `7d`, `12h`, `1h30m`, `2 weeks`. Raises ConfigurationError."""
-    plain = _plain(text)
+    """Parse a duration into seconds: `7d`, `1h30m`, `2 weeks`. Raises ConfigurationError."""
+    plain = _normalised(text)
     parts = re.findall(rf"({_NUMBER})([a-zA-Z]+)[\s,]*", plain)
     rest = re.sub(rf"({_NUMBER})([a-zA-Z]+)[\s,]*", "", plain)
     wrong = [unit for _, unit in parts if unit == "M" or unit.lower() not in _TIMES_S]
     if not parts or rest or wrong:  # M: minutes or months
-        raise ConfigurationError(f"'{text}' is no time; write 7d, 12h, 30m, 90s or 1h30m")
+        raise ConfigurationError(f"'{text}' is not a duration; write 7d, 12h, 30m, 90s or 1h30m")
     times = (_number(number, text) * _TIMES_S[unit.lower()] for number, unit in parts)
-    return _whole(sum(times), text)
+    return _to_int(sum(times), text)
 
 
 def share_of(text: str) -> float:
-    """Read a part of a whole: `0.8` or `80%`. Raises ConfigurationError."""
-    match = re.fullmatch(r"([\d.,]+)\s*(%?)", _plain(text))
+    """Parse a fraction: `0.8` or `80%`. Raises ConfigurationError."""
+    match = re.fullmatch(r"([\d.,]+)\s*(%?)", _normalised(text))
     share = _number(match[1], text) / (100 if match[2] else 1) if match else -1.0
     if not 0 <= share <= 1:
-        raise ConfigurationError(f"'{text}' is no share; write 0.8 or 80%")
+        raise ConfigurationError(f"'{text}' is not a fraction; write 0.8 or 80%")
     return share
 
 
 def port_of(port: int) -> int:
-    """Check a port that a node serves at. Raises ConfigurationError."""
+    """Validate a TCP port number. Raises ConfigurationError."""
     if not 1 <= port <= PORT_MAX:
-        raise ConfigurationError(f"{port} is no port; choose one from 1 to {PORT_MAX}")
+        raise ConfigurationError(f"{port} is not a valid port; choose one from 1 to {PORT_MAX}")
     return port
 
 
 def host_of(text: str) -> str:
-    """Read a host: a name or an address, alone. Raises ConfigurationError."""
-    host = _plain(text)
+    """Parse a host name or IP address without a port. Raises ConfigurationError."""
+    host = _normalised(text)
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     try:
         return str(ipaddress.ip_address(bare.partition("%")[0])) and bare
@@ -109,25 +109,26 @@ def host_of(text: str) -> str:
     labels = host.removesuffix(".").split(".")
     if len(host) > HOST_MAX or not all(re.fullmatch(r"[\w-]{1,63}", label) for label in labels):
         raise ConfigurationError(
-            f"'{text}' is no host; write a name or an address alone, as node1.example or 192.0.2.1"
+            f"'{text}' is not a host; write only a name or address, such as "
+            "node1.example or 192.0.2.1"
         )
     if labels[-1].isdigit():
-        raise ConfigurationError(f"'{text}' is no address; one looks like 192.0.2.1 or 2001:db8::1")
+        raise ConfigurationError(f"'{text}' is not an IP address; write 192.0.2.1 or 2001:db8::1")
     return host
 
 
 def address_of(text: str) -> tuple[str, int]:
-    """Read where to listen: `192.0.2.1:9100`, `[::1]:9100`, `:9100` for every address of the host.
+    """Parse a listen address: `192.0.2.1:9100`, `[::1]:9100`, or `:9100` for all addresses.
 
     Raises ConfigurationError.
     """
-    host, colon, port = _plain(text).rpartition(":")
+    host, colon, port = _normalised(text).rpartition(":")
     number = int(port) if re.fullmatch(r"\d{1,5}", port) else 0
-    bare = ":" in host and not host.startswith("[")  # where does the address end?
+    bare = ":" in host and not host.startswith("[")  # IPv6 without brackets is ambiguous
     if not colon or bare or not 1 <= number <= PORT_MAX:
         raise ConfigurationError(
-            f"'{text}' is no address to listen at; write HOST:PORT, as 127.0.0.1:9100, [::1]:9100, "
-            "or :9100 for every address of this machine"
+            f"'{text}' is not a listen address; write HOST:PORT, such as "
+            "127.0.0.1:9100, [::1]:9100, or :9100 for every address of this machine"
         )
     return "" if host in {"", "*"} else host_of(host), number
 
@@ -137,32 +138,32 @@ def name_of(text: str, what: str = "name") -> str:
     name = text.strip()
     if not name or len(name.encode(errors="replace")) > NAME_MAX or not name.isprintable():
         raise ConfigurationError(
-            f"'{text}' is no {what}; write letters, digits and signs, {NAME_MAX} bytes at most"
+            f"'{text}' is not a valid {what}; use 1 to {NAME_MAX} bytes of printable characters"
         )
     return name
 
 
 def parse_profile(text: str) -> Profile:
-    """Read an erasure profile, `DATA+PARITY`. Raises ConfigurationError."""
-    match = re.fullmatch(r"(\d+)\s*\+\s*(\d+)", _plain(text))
+    """Parse an erasure profile, `DATA+PARITY`. Raises ConfigurationError."""
+    match = re.fullmatch(r"(\d+)\s*\+\s*(\d+)", _normalised(text))
     if match is None:
-        raise ConfigurationError(f"'{text}' is no erasure profile; write it as 2+1, 4+2 or 8+3")
+        raise ConfigurationError(f"'{text}' is not an erasure profile; write it as 2+1, 4+2 or 8+3")
     profile = Profile(int(match[1]), int(match[2]))
     if profile.data < 1 or profile.total > FRAGMENTS_MAX:
         raise ConfigurationError(
-            f"{text} cannot be: a profile has 1 or more data fragments and {FRAGMENTS_MAX} at most "
-            "with parity; usual are 2+1 and 4+2"
+            f"{text} is invalid: a profile has 1 or more data fragments and "
+            f"{FRAGMENTS_MAX} at most with parity; common profiles are 2+1 and 4+2"
         )
     if profile.data > 1 and not profile.parity:
         raise ConfigurationError(
-            f"{text} has no parity: one lost node would take everything; write {profile.data}+1, "
-            "or 1+0 for one copy on a single storage node"
+            f"{text} has no parity: losing one node would lose all data; write "
+            f"{profile.data}+1, or 1+0 for one copy on a single storage node"
         )
     return profile
 
 
 def profile_for(storages: int) -> Profile:
-    """Choose the erasure profile for so many storage nodes."""
+    """Return the default erasure profile for a number of storage nodes."""
     if storages >= 6:
         return Profile(4, 2)
     return Profile(2, 1) if storages >= 3 else Profile(1, max(0, storages - 1))
@@ -170,19 +171,21 @@ def profile_for(storages: int) -> Profile:
 
 def _bytes(text: str, what: str, forms: str, *, typed: str = "") -> int:
     typed = typed or text
-    match = re.fullmatch(rf"({_NUMBER})(?:([KMGTP]?)(?:i?B)?|bytes?)", _plain(text), re.IGNORECASE)
+    match = re.fullmatch(
+        rf"({_NUMBER})(?:([KMGTP]?)(?:i?B)?|bytes?)", _normalised(text), re.IGNORECASE
+    )
     if match is None:
-        raise ConfigurationError(f"'{typed}' is no {what}; write {forms}")
-    return _whole(_number(match[1], typed) * _SCALE[(match[2] or "").upper()], typed)
+        raise ConfigurationError(f"'{typed}' is not a {what}; write {forms}")
+    return _to_int(_number(match[1], typed) * _SCALE[(match[2] or "").upper()], typed)
 
 
-def _plain(text: str) -> str:
-    """Take away what only looks different: wide digits, blanks that do not break."""
+def _normalised(text: str) -> str:
+    """Normalise Unicode look-alikes, such as full-width digits and no-break spaces."""
     return unicodedata.normalize("NFKC", text).strip()
 
 
 def _number(text: str, typed: str) -> float:
-    """Read a number with `.` or `,` before its fraction, and thousands in groups.
+    """Parse a number with a decimal point or comma and optional thousands separators.
 
     Raises ConfigurationError where a comma may be either.
     """
@@ -203,8 +206,8 @@ def _number(text: str, typed: str) -> float:
     return float(re.sub(r"\D", "", grouped[1]) + "." + (grouped[4] or "0"))
 
 
-def _whole(value: float, typed: str) -> int:
-    """Give what is counted in whole units. Raises ConfigurationError."""
+def _to_int(value: float, typed: str) -> int:
+    """Truncate to an integer, refusing a small fraction, which suggests a missing unit."""
     if value < 10 and value != int(value):
-        raise ConfigurationError(f"'{typed}' is no whole number; is a unit missing?")
+        raise ConfigurationError(f"'{typed}' is not a whole number; is a unit missing?")
     return int(value)

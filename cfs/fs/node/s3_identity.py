@@ -1,4 +1,4 @@
-"""Users and groups as this machine knows them, for keys and buckets that act as them anywhere."""
+"""Looks up the local users and groups that own S3 access keys and buckets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from cfs.fs.node.configuration import ConfigurationError
 
 
 class Identity(TypedDict):
-    """As whom somebody acts."""
+    """The POSIX user and groups that an access key or bucket owner maps to."""
 
     user: str
     uid: int
@@ -20,7 +20,7 @@ class Identity(TypedDict):
 
 
 def identity_of(user: str, group: str) -> Identity:
-    """Give user, group and supplementary groups; whoever types, where none is named."""
+    """Look up a user's uid, gid and supplementary groups; the default is the caller."""
     try:
         if not user:
             entry = pwd.getpwuid(os.geteuid())
@@ -30,7 +30,9 @@ def identity_of(user: str, group: str) -> Identity:
             entry = pwd.getpwnam(user)
     except KeyError:
         if not user.isdecimal():
-            raise ConfigurationError(f"this machine knows no user {user}; give a number") from None
+            raise ConfigurationError(
+                f"this machine has no user {user}; use a numeric uid"
+            ) from None
         number = int(user)
         return {"user": user, "uid": number, "gid": _group(group, number), "groups": ()}
     groups = tuple(os.getgrouplist(entry.pw_name, entry.pw_gid))
@@ -49,12 +51,12 @@ def current_groups(user: str, uid: int) -> tuple[int, ...] | None:
     return tuple(os.getgrouplist(user, entry.pw_gid)) if entry.pw_uid == uid else None
 
 
-def _group(group: str, usual: int) -> int:
+def _group(group: str, default: int) -> int:
     if not group:
-        return usual
+        return default
     if group.isdecimal():
         return int(group)
     try:
         return grp.getgrnam(group).gr_gid
     except KeyError:
-        raise ConfigurationError(f"this machine knows no group {group}; give a number") from None
+        raise ConfigurationError(f"this machine has no group {group}; use a numeric gid") from None

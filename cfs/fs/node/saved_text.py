@@ -1,4 +1,4 @@
-"""Text files as people save them: tokens, invitations, key shares, credentials, configuration.
+"""Decodes user-saved text files: tokens, invitations, key shares and configuration.
 
 Notepad adds a byte order mark, PowerShell writes UTF-16, and mail or chat programs put no-break
 spaces and invisible characters into what is copied from them.

@@ -1,7 +1,7 @@
-"""Wires the way to the other site: this one's identity there, and a process of that cluster.
+"""The replication link: this site's identity in the peer cluster, and the connection to it.
 
-The identity is a node's directory, `DIR/site`, on whichever metadata node leads; the root group
-keeps its files as a wrapped secret, so the next leader has it, too.
+The identity is a node directory, `DIR/site`, on the current root leader. The root group stores its
+files as an encrypted secret, so that the next leader has them too.
 """
 
 from __future__ import annotations
@@ -58,42 +58,42 @@ KEEP_S = 5.0
 
 
 def enrol(token: str, directory: Path, name: str) -> dict[str, bytes]:
-    """Become a member of the other site; give the files of the directory. Blocks."""
+    """Join the peer site's cluster and return the identity files. Blocks."""
     shutil.rmtree(directory, ignore_errors=True)
     try:
         trio.run(_join, token, directory, name)
     except (Refused, Malformed) as error:
-        raise type(error)(_of_invitation(str(error))) from None
+        raise type(error)(_reword_for_invitation(str(error))) from None
     write_configuration(directory, Configuration(node=NodeSection(name=name, role="site")))
     return files_of(directory)
 
 
 def enter(token: str, directory: Path, name: str) -> Followed:
-    """Enrol for a cluster that is yet to be made; give what it has from the other site."""
+    """Enrol a future secondary with the primary, and return the parameters that it inherits."""
     link = enrol(token, directory, name)
     keys = ask_root(directory, "root.keys", GetVolumeKeys())
-    there = NodeDirectory(directory).load_map()
-    assert there is not None
-    if there.name == name:
+    peer_map = NodeDirectory(directory).load_map()
+    assert peer_map is not None
+    if peer_map.name == name:
         raise Refused(f"the other site is named {name}, too: give this one another --name")
-    first = keys.keys.get(1) or secrets.token_bytes(VOLUME_KEY_BYTES)  # retired: nothing needs it
+    first = keys.keys.get(1) or secrets.token_bytes(VOLUME_KEY_BYTES)  # key 1 is retired and unused
     return Followed(
-        name=there.name,
-        shard_count=there.shard_count,
+        name=peer_map.name,
+        shard_count=peer_map.shard_count,
         volume_key=first,
         link=link,
         cuts=keys.cuts,
     )
 
 
-def _of_invitation(said: str) -> str:
-    """Say of an invitation what was said of a token, whichever node and release said it."""
+def _reword_for_invitation(message: str) -> str:
+    """Reword an error about a join token, from any release, to refer to a site invitation."""
     for word, ours in (
         ("this token", "this invitation"), ("the token", "the invitation"),
-        ("cfs node token", "cfs site invite, at the site that writes"),
+        ("cfs node token", "cfs site invite, at the primary site"),
     ):  # fmt: skip
-        said = said.replace(word, ours)
-    return said
+        message = message.replace(word, ours)
+    return message
 
 
 async def _join(token: str, directory: Path, name: str) -> None:
@@ -101,36 +101,36 @@ async def _join(token: str, directory: Path, name: str) -> None:
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
-    """Read what makes the identity."""
+    """Read the files that make up a site's identity."""
     return {name: (directory / name).read_bytes() for name in FILES}
 
 
 class SiteLinks:
-    """Makes links for the root leader of this node."""
+    """Creates connections to the peer site for this node's root leader."""
 
     def __init__(self, directory: Path, vault: Callable[[], Vault]) -> None:
         self._directory = directory / DIRECTORY
         self._vault = vault
 
     async def enrol(self, replica: RootReplica, token: str) -> None:
-        """Become a member of the other site, and have the root group keep the way there."""
+        """Join the peer site's cluster, and store the credentials in the root group."""
         name = replica.cluster().name
         files = await trio.to_thread.run_sync(enrol, token, self._directory, name)
-        await self._keep(replica, files)
+        await self._store_identity(replica, files)
 
-    async def _keep(self, replica: RootReplica, files: dict[str, bytes]) -> None:
+    async def _store_identity(self, replica: RootReplica, files: dict[str, bytes]) -> None:
         blob = self._vault().wrap_named(SECRET_LINK, msgspec.msgpack.encode(files))
         await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=blob))
 
     def known(self, state: Reader) -> bool:
-        """Tell whether there is a way to another site."""
+        """Return whether credentials for a peer site are stored."""
         try:
             return bool(read_secret(state, SECRET_LINK))
         except NotFound:
             return False
 
     async def forget(self, replica: RootReplica) -> None:
-        """Have no way to another site any more."""
+        """Delete the credentials for the peer site."""
         await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=b""))
         await trio.to_thread.run_sync(
             functools.partial(shutil.rmtree, self._directory, ignore_errors=True)
@@ -140,39 +140,39 @@ class SiteLinks:
     async def connect(self, replica: RootReplica) -> AsyncIterator[SiteLink]:
         """Connect to the other site. Raises NotFound when there is none, Unavailable."""
         if not self.known(replica.state):
-            raise NotFound("there is no way to another site: cfs site invite begins one")
+            raise NotFound("no other site is configured: add one with cfs site invite")
         packed = self._vault().open_named(replica.state, SECRET_LINK)
-        kept = msgspec.msgpack.decode(packed, type=dict[str, bytes])
-        await trio.to_thread.run_sync(self._write, kept)
+        stored = msgspec.msgpack.decode(packed, type=dict[str, bytes])
+        await trio.to_thread.run_sync(self._write, stored)
         try:
             async with linked(lambda handlers: Process(self._directory, handlers=handlers)) as link:
                 yield link
         finally:
             with trio.move_on_after(KEEP_S) as scope, suppress(CfsError, FileNotFoundError):
-                scope.shield = True  # a link lasts for months, and ends as it ends
+                scope.shield = True  # save a renewed certificate even if the link is cancelled
                 files = await trio.to_thread.run_sync(files_of, self._directory)
-                if files["identity/identity.pem"] != kept["identity/identity.pem"]:
-                    await self._keep(replica, files)
+                if files["identity/identity.pem"] != stored["identity/identity.pem"]:
+                    await self._store_identity(replica, files)
 
     def _write(self, files: dict[str, bytes]) -> None:
-        """Put the identity in place unless it, or a later one, is there."""
+        """Write the identity files, unless the same or a newer certificate is already on disk."""
         with suppress(CfsError):
-            there = Identity.load(self._directory / "identity")
+            existing = Identity.load(self._directory / "identity")
             here_s = subject_of(files["identity/identity.pem"]).renew_at_s
-            if there.subject.renew_at_s >= here_s:
+            if existing.subject.renew_at_s >= here_s:
                 return
         for name, data in files.items():
             path = self._directory / name
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             if name == "map" and path.exists():
-                continue  # the newest seen from here
+                continue  # keep the newest map that this node has seen
             if not path.exists() or path.read_bytes() != data:
                 write_whole(path, data, mode=0o600)
 
 
 @asynccontextmanager
 async def linked(make: Callable[[Mapping[str, Handler]], Process]) -> AsyncIterator[SiteLink]:
-    """Run a process of the other cluster, and give the link that it is."""
+    """Run a member process of the peer cluster, and yield a link that uses it."""
     clients: list[Files] = []
 
     async def recall(context: object, request: object, payload: object) -> object:
@@ -200,17 +200,17 @@ class Incoming:
         self.whole = reply.whole
 
     async def next(self) -> bytes | None:
-        """Give the next piece."""
+        """Return the next batch of exported records, or None at the end."""
         if self._ended:
             return None
         request = self._request
-        answer, piece = await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
+        reply, piece = await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
         self._request = msgspec.structs.replace(request, sequence=request.sequence + 1)
-        self._ended = answer.end
+        self._ended = reply.end
         return bytes(piece) if piece or not request.sequence else None
 
     async def keep_open(self) -> None:
-        """Tell the other site that the stream is still wanted."""
+        """Send the peer site a keep-alive for the export stream."""
         request = msgspec.structs.replace(self._request, sequence=KEEP_OPEN)
         await self._pool.call(self._node, "site.export", request, timeout_s=PIECE_S)
 
@@ -231,21 +231,21 @@ class SiteLink:
 
     @property
     def map(self) -> ClusterMap:
-        """Its cluster map."""
+        """The peer site's cluster map."""
         return self._process.view.map
 
     async def ask(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
-        """Ask its root leader."""
+        """Call a method on the peer site's root leader."""
         return await self._process.leader.ask(
             method, request, timeout_s=timeout_s, attempt_s=timeout_s
         )
 
     async def client(self, nursery: trio.Nursery) -> Files:
-        """Give a client of it that reads."""
+        """Create a client that reads the peer site's file system."""
         return await connect(self._process, nursery, self._clients.append, beside=True)
 
     async def export(self, group: int, mark: int, since: int) -> Incoming:
-        """Begin to read what a group held at a mark."""
+        """Open an export stream of a Raft group's state at the recovery point `mark`."""
         request = ExportState(group=group, mark=mark, since=since)
         node, reply = await self._process.leader.begin(
             group, "site.export", request, timeout_s=BEGIN_S, attempt_s=PIECE_S

@@ -1,12 +1,12 @@
-"""What a node waits for when it is told to stop: mounts of its cluster that store what is left.
+"""Delays a node's shutdown until local mounts have flushed their dirty data.
 
-A shutdown tells all processes of a machine at once, and kills what is left some 90 s later. Where
-nodes and mounts share the machine, and no service manager stops the mounts first, a mount would
-find its cluster gone before it has stored everything. So a node stays while a mount here that has
-ended is still storing.
+A shutdown signals all processes at once, and kills the survivors about 90 s later. If nodes and
+mounts share a machine and no service manager stops the mounts first, a mount would lose its cluster
+before it had stored everything. A node therefore keeps running while a local daemon whose mount has
+ended is still flushing.
 
-A node that is no root may not look into root's mounts. Of those it sees which process serves which
-directory, and whether that is a mount that answers: they count as its cluster's.
+An unprivileged node cannot inspect root's mounts. It only sees which process serves which directory
+and whether that mount responds, and assumes that they belong to its cluster.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from cfs.fs.node.daemons import Daemon, all_daemons, is_connected
 from cfs.net.log import LOG
 
 PATIENCE_S = 75.0
-"""Below the 90 s that systemd gives at a shutdown."""
+"""Maximum wait for mounts: less than the 90 s that systemd allows at shutdown."""
 HEARD_S = 1.0
-"""A mount told at the same moment has ended by then, and stores."""
+"""Time for a mount that was signalled together with the node to start its final flush."""
 _POLL_S = 0.1
 UNREADABLE = b""
 
 
 async def mounts_stored(directory: Path) -> None:
-    """Return when no mount that has ended still stores to the cluster of the node in `directory`.
+    """Wait until no local mount of this node's cluster is doing its final flush.
 
-    At once where this machine has no mount of that cluster; those that go on do not count.
+    Returns immediately if there is no such mount. Mounts that keep serving are not waited for.
     """
-    found = await trio.to_thread.run_sync(_mounts, directory)
-    if not found:
+    daemons = await trio.to_thread.run_sync(_mounts, directory)
+    if not daemons:
         return
     with trio.move_on_after(PATIENCE_S) as waiting:
         await trio.sleep(HEARD_S)
-        while await trio.to_thread.run_sync(_one_stores, found):  # noqa: ASYNC110 others' ends
+        while await trio.to_thread.run_sync(_any_flushing, daemons):  # noqa: ASYNC110 others' ends
             await trio.sleep(_POLL_S)
     if waiting.cancelled_caught:
         LOG.error("stopped_before_mounts", patience_s=PATIENCE_S)
@@ -58,31 +58,31 @@ def _mounts(directory: Path) -> list[Daemon]:
 
 def _cluster(directory: Path) -> bytes | None:
     try:
-        known = NodeDirectory(directory).load_map()
+        cluster_map = NodeDirectory(directory).load_map()
     except PermissionError:
         return UNREADABLE
     except (OSError, CfsError):
         return None
-    return None if known is None else known.cluster_id
+    return None if cluster_map is None else cluster_map.cluster_id
 
 
-def _one_stores(found: list[Daemon]) -> bool:
-    return any(processes.alive(d.pid) and not (is_connected(d.pid) and _serves(d)) for d in found)
+def _any_flushing(daemons: list[Daemon]) -> bool:
+    return any(processes.alive(d.pid) and not (is_connected(d.pid) and _serves(d)) for d in daemons)
 
 
 def _serves(daemon: Daemon) -> bool:
-    """Tell whether a process that may not be looked into serves its mount still."""
+    """Return whether a daemon that this user cannot inspect still serves its mount."""
     if os.geteuid() == 0 or os.access(f"/proc/{daemon.pid}/fd", os.R_OK):
         return True
     if mount_at(daemon.mountpoint) is None:
         return False
     dead: list[bool] = []
 
-    def look() -> None:
+    def probe() -> None:
         with contextlib.suppress(OSError):
             dead.append(is_dead(daemon.mountpoint))
 
-    asking = threading.Thread(target=look, daemon=True)
-    asking.start()
-    asking.join(HEARD_S)  # one whose process is silent keeps the caller
+    thread = threading.Thread(target=probe, daemon=True)
+    thread.start()
+    thread.join(HEARD_S)  # an unresponsive daemon blocks the probe
     return not any(dead)

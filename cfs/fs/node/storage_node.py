@@ -1,4 +1,4 @@
-"""Wires a storage node: its disks and their service."""
+"""Assembles a storage node: its disks, RPC service and scrubber."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class StorageNode:
         )
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """Serve until cancelled."""
+        """Run the storage node until cancelled."""
         process = self.process
         await process.observe(nursery, self._show, lambda: nodes.ailment(self._heartbeat))
         server = await process.listen(

@@ -1,4 +1,4 @@
-"""Which version of the package this is; in a module of its own, for it takes a while to find."""
+"""The installed package version, in its own module because the lookup is slow."""
 
 from importlib.metadata import version
 

@@ -1,4 +1,4 @@
-"""The volume keys of a running client: fetched from the root leader, the newest seals."""
+"""Fetches a client's volume keys from the root leader, and follows key rotations."""
 
 from __future__ import annotations
 
@@ -12,39 +12,39 @@ from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
 from cfs.net.log import LOG
 
-LOOK_S = 1.0
-"""How often a client looks whether there is a new key."""
+POLL_S = 1.0
+"""How often a client checks the cluster map for a new key version."""
 
 
 class VolumeKeys:
-    """Knows where they are."""
+    """Fetches the volume keys from the root leader."""
 
     def __init__(self, process: Process) -> None:
         self._process = process
 
     async def fetch(self) -> dict[int, bytes]:
-        """Give all keys, by version."""
-        return (await self._ask()).keys
+        """Return all volume keys, by version."""
+        return (await self._request_keys()).keys
 
     async def sealer(self) -> Sealer:
-        """Seal with the newest key that the map names, and open with all."""
+        """Return a cipher that encrypts with the current key and decrypts with any version."""
         version = self._process.view.map.key_version
-        reply = await self._ask()
+        reply = await self._request_keys()
         return Sealer(reply.keys, version, cuts=reply.cuts)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
-        """Have both seal with each new key as soon as the map names it; for ever."""
+        """Switch the uploader and fetcher to each new volume key, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             version = self._process.view.map.key_version
             if version <= fetcher.sealer.current:
                 continue
             try:
                 uploader.sealer = fetcher.sealer = await self.sealer()
-            except (CfsError, KeyError) as error:  # a leader may be about to have it
+            except (CfsError, KeyError) as error:  # the leader may not have the key yet
                 LOG.info("volume_key_again", version=version, error=str(error))
 
-    async def _ask(self) -> root.GetVolumeKeysReply:
+    async def _request_keys(self) -> root.GetVolumeKeysReply:
         reply: root.GetVolumeKeysReply = await self._process.leader.ask(
             "root.keys", root.GetVolumeKeys(), timeout_s=60
         )

@@ -1,4 +1,4 @@
-"""The comparison's arithmetic: medians, floors, verdicts, tables."""
+"""The benchmark statistics: medians, targets, verdicts and tables."""
 
 import math
 
@@ -7,7 +7,7 @@ import pytest
 from bench import figures
 
 
-def test_rows_come_with_what_they_build_on_in_the_order_they_run():
+def test_rows_include_their_prerequisites_in_run_order():
     assert figures.with_needs(["unlink", "seq_read"]) == [
         "seq_write",
         "seq_read",
@@ -17,7 +17,7 @@ def test_rows_come_with_what_they_build_on_in_the_order_they_run():
     ]
 
 
-def test_every_need_is_a_row_that_runs_earlier():
+def test_every_prerequisite_runs_earlier():
     for row, needs in figures.NEEDS.items():
         for need in needs:
             assert figures.ROWS.index(need) < figures.ROWS.index(row)
@@ -35,7 +35,7 @@ def test_a_median_leaves_failed_runs_out_and_says_when_none_is_left():
 
 
 @pytest.mark.parametrize(
-    ("row", "cfs", "gluster", "bare", "said"),
+    ("row", "cfs", "gluster", "bare", "expected"),
     [
         ("seq_write", 200, 200, 500, "meets = gluster"),
         ("seq_write", 199, 200, 500, "**below = gluster**"),
@@ -46,28 +46,28 @@ def test_a_median_leaves_failed_runs_out_and_says_when_none_is_left():
         ("create", 60, None, 80, "no peer"),
     ],
 )
-def test_verdict(row, cfs, gluster, bare, said):
-    found = {"cfs": {row: cfs}, "gluster": {row: gluster}, "pass": {row: bare}}
-    assert figures.verdict(row, found) == said
+def test_verdict(row, cfs, gluster, bare, expected):
+    medians = {"cfs": {row: cfs}, "gluster": {row: gluster}, "pass": {row: bare}}
+    assert figures.verdict(row, medians) == expected
 
 
 @pytest.mark.parametrize(
-    ("rate", "said"),
+    ("rate", "expected"),
     [
         (270, "meets gluster / 3; meets 0.9 MooseFS"),
         (269, "meets gluster / 3; **below 0.9 MooseFS**"),
         (90, "**below gluster / 3**; **below 0.9 MooseFS**"),
     ],
 )
-def test_a_row_of_metadata_is_held_against_the_better_replicating_peer(rate, said):
-    found = {
+def test_a_metadata_row_is_compared_with_the_better_replicating_peer(rate, expected):
+    medians = {
         "cfs": {"create": rate, "create_par8": rate},
         "gluster": {"create": 300},
         "gluster-replica": {"create": 200, "create_par8": 900},
         "moosefs2": {"create": 300, "create_par8": 900},
     }
-    assert figures.verdict("create", found) == said
-    assert figures.verdict("create_par8", found) == "no peer"
+    assert figures.verdict("create", medians) == expected
+    assert figures.verdict("create_par8", medians) == "no peer"
 
 
 def test_the_worst_rows_are_those_farthest_below_their_floor():
@@ -79,7 +79,7 @@ def test_the_worst_rows_are_those_farthest_below_their_floor():
     assert figures.worst({"cfs": cfs, "pass": bare}, 1) == ["create"]
 
 
-def test_ratio_of_nothing_is_nothing():
+def test_a_ratio_with_a_missing_value_is_none():
     assert figures.ratio(None, 3) is None
     assert figures.ratio(3, None) is None
     assert figures.ratio(3, 0) is None
@@ -106,7 +106,7 @@ def test_a_spread_names_what_failed():
     assert figures.spread([{}], "untar") == "-"
 
 
-def test_only_what_stands_between_the_marks_is_replaced():
+def test_only_the_text_between_the_markers_is_replaced():
     once = figures.between("# Title\n", "<a>", "<b>", "one\n")
     assert once == "# Title\n\n<a>\none\n<b>\n"
     assert figures.between(once + "after\n", "<a>", "<b>", "two\n") == (
@@ -130,7 +130,7 @@ def test_the_table_of_medians_has_every_row_that_any_system_has():
     ]
 
 
-def test_a_paired_ratio_does_not_mind_how_fast_the_machine_was_in_a_round() -> None:
+def test_a_paired_ratio_is_independent_of_machine_speed() -> None:
     assert figures.paired_ratio([(9, 10), (90, 100), (45, 50)]) == pytest.approx((0.9, 0))
     assert figures.paired_ratio([(2, 1), (1, 2)]) == pytest.approx((1, math.log(2)))
     assert math.isnan(figures.paired_ratio([(1, 2)])[1])

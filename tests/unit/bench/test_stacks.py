@@ -1,4 +1,4 @@
-"""Reading raw stacks: shares of functions."""
+"""Parsing of py-spy stacks into per-function sample counts."""
 
 from bench import stacks
 
@@ -18,7 +18,7 @@ def test_self_and_inclusive_samples_are_counted_once_a_stack():
     assert inclusive["main (cfs/cli/main.py)"] == 9
 
 
-def test_the_top_is_a_share_of_all_samples_and_may_be_ours_only():
+def test_top_functions_can_be_limited_to_cfs():
     total, own, inclusive = stacks.parse(RAW)
     assert stacks.top(own, total, 1) == [(0.7, "step (cfs/core/raft/machine.py)")]
     ours = [name for _, name in stacks.top(inclusive, total, 9, stacks.is_ours)]

@@ -1,4 +1,4 @@
-"""A node is heard where others look for it, whatever its own machine calls itself."""
+"""A node listens where other machines reach it, however its name resolves locally."""
 
 import socket
 
@@ -16,13 +16,13 @@ HOSTS = {
 
 
 @pytest.fixture(autouse=True)
-def known(monkeypatch):
-    """Names as `HOSTS` has them; literal addresses are themselves."""
+def fake_resolver(monkeypatch):
+    """Resolve host names from `HOSTS`, and literal addresses to themselves."""
 
     def getaddrinfo(host, port, **_options):
         if host not in HOSTS and not host[0].isdigit() and ":" not in host:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
-        return [(0, 0, 0, "", (found, port)) for found in HOSTS.get(host, [host])]
+        return [(0, 0, 0, "", (ip, port)) for ip in HOSTS.get(host, [host])]
 
     monkeypatch.setattr(address.socket, "getaddrinfo", getaddrinfo)
 
@@ -42,26 +42,26 @@ def known(monkeypatch):
     ],
 )
 @pytest.mark.parametrize("only_six", ["0", "1"])
-def test_a_name_for_loopback_or_several_addresses_is_listened_for_on_all(
+def test_a_loopback_or_multi_address_name_listens_on_all_addresses(
     host, every, only_six, monkeypatch, tmp_path
 ):
     (tmp_path / "bindv6only").write_text(f"{only_six}\n")
-    monkeypatch.setattr(address, "_ONLY_SIX", tmp_path / "bindv6only")
+    monkeypatch.setattr(address, "_BIND_V6_ONLY", tmp_path / "bindv6only")
     everywhere = {"0.0.0.0"} if only_six == "1" else {"0.0.0.0", "::"}
     assert address.listening(host) in (everywhere if every else {host})
 
 
 @pytest.mark.parametrize(
-    ("host", "says"),
+    ("host", "expected"),
     [
         ("a.example", ""),
         ("localhost", "only this machine reaches localhost"),
         ("127.0.0.1", "only this machine reaches 127.0.0.1"),
         ("one.example", "one.example is 192.0.2.1, which is not this machine"),
-        ("unknown.example", "this machine does not know unknown.example"),
+        ("unknown.example", "this machine cannot resolve unknown.example"),
     ],
 )
-def test_it_is_said_where_a_host_is_typed(host, says):
-    said = address.warning(host)
-    assert said.startswith(says)
-    assert bool(said) == bool(says)
+def test_an_unreachable_host_name_causes_a_warning(host, expected):
+    message = address.warning(host)
+    assert message.startswith(expected)
+    assert bool(message) == bool(expected)

@@ -1,4 +1,4 @@
-"""What an administrator asks for while the cluster is at it already."""
+"""Administrative commands attach to a job that the cluster has already started."""
 
 from types import SimpleNamespace
 
@@ -11,14 +11,14 @@ from cfs.core.api.admin import JobControl
 
 @pytest.mark.parametrize("words", [["rebalance"], ["profile", "set", "2+1"]])
 @pytest.mark.parametrize("state", ["running", "paused", "failed", "done", ""])
-def test_a_job_that_is_there_is_joined_and_no_second_is_refused(monkeypatch, words, state):
-    asked, followed, started = [], [], []
+def test_an_unfinished_job_is_followed_instead_of_starting_another(monkeypatch, words, state):
+    requests, followed, started = [], [], []
     kind = "rebalance" if words == ["rebalance"] else "reencode"
     job = SimpleNamespace(id=7, kind=kind, state=state, started_by="cluster")
     there = [job] if state else []
 
     def ask(_directory, request):
-        asked.append(request)
+        requests.append(request)
         return SimpleNamespace(moves=[1], settings={"move_rate": 5})
 
     monkeypatch.setattr(admin, "ask_admin", ask)
@@ -31,5 +31,5 @@ def test_a_job_that_is_there_is_joined_and_no_second_is_refused(monkeypatch, wor
     assert done.exit_code == 0, done.output
     joins = state in {"running", "paused", "failed"}
     assert (followed, started) == (([7], []) if joins else ([], [kind]))
-    resumed = JobControl(id=7, action="resume") in asked
+    resumed = JobControl(id=7, action="resume") in requests
     assert resumed == (state in {"paused", "failed"})

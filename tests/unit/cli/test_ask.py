@@ -1,4 +1,4 @@
-"""What a question meets is one error, which those who ask again can catch."""
+"""A failed call to the root leader raises one plain error that callers can catch."""
 
 import signal
 from types import SimpleNamespace
@@ -11,8 +11,8 @@ from cfs.cli import ask
 from cfs.core.errors import DeadlineExceeded, Malformed, Refused
 
 
-def asked(monkeypatch, tmp_path, method, refuse):
-    """Ask a root leader who answers by `refuse`."""
+def call_fake_leader(monkeypatch, tmp_path, method, refuse):
+    """Call a fake root leader whose handler is `refuse`."""
 
     async def run(*, task_status):
         task_status.started()
@@ -25,33 +25,35 @@ def asked(monkeypatch, tmp_path, method, refuse):
     ask.ask_root(tmp_path, method, None)
 
 
-def test_an_unanswered_question_raises_one_error_and_no_group(monkeypatch, tmp_path):
+def test_a_timeout_raises_a_plain_error_instead_of_a_group(monkeypatch, tmp_path):
     async def refuse(*_words, **_options):
         raise DeadlineExceeded("no root leader answered in time")
 
     with pytest.raises(DeadlineExceeded):
-        asked(monkeypatch, tmp_path, "root.status", refuse)
+        call_fake_leader(monkeypatch, tmp_path, "root.status", refuse)
 
 
-@pytest.mark.parametrize("says", ["there is no command 'new': old, older", "old takes no 'newer'"])
-def test_a_leader_that_does_not_know_a_command_yet_is_told_of(monkeypatch, tmp_path, says):
+@pytest.mark.parametrize(
+    "expected", ["there is no command 'new': old, older", "old takes no 'newer'"]
+)
+def test_a_command_unknown_to_the_leader_suggests_an_upgrade(monkeypatch, tmp_path, expected):
     async def refuse(*_words, **_options):
-        raise Malformed(says)
+        raise Malformed(expected)
 
     with pytest.raises(Refused, match="upgrade the metadata nodes first"):
-        asked(monkeypatch, tmp_path, "root.admin", refuse)
+        call_fake_leader(monkeypatch, tmp_path, "root.admin", refuse)
 
 
 @pytest.fixture
 def interruptible():
-    """Take ^C as a terminal's process does: who is started behind a shell's `&` ignores it."""
+    """Install the default SIGINT handler, which a shell disables for background jobs."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
 
 
 @pytest.mark.usefixtures("interruptible")
-def test_an_interrupt_in_a_nursery_is_a_plain_one_and_ends_what_is_watched():
+def test_ctrl_c_in_a_nursery_is_a_plain_interrupt_and_ends_a_watch():
     async def main():
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""A backup lasts as long as it must: of one moment all the same, and cheap for the nodes."""
+"""Even a slow backup captures one point in time, and costs the nodes little."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NODE = 1
 
 
 class Inline:
-    """Threads that are none, so that virtual time waits for them."""
+    """A thread pool that runs calls inline, so that virtual time waits for them."""
 
     async def run(self, function: Callable[..., Any], *args: Any) -> Any:
         await trio.lowlevel.checkpoint()
@@ -83,7 +83,7 @@ class Cluster:
         self.state.end_flush()
 
     def held(self) -> int:
-        """Count the instants of the database that are open."""
+        """Count the open LMDB read snapshots."""
         return len(self.store._open)
 
     async def call(
@@ -97,15 +97,15 @@ class Cluster:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "state")
-    yield made
-    made.store.close()
+    instance = Cluster(tmp_path / "state")
+    yield instance
+    instance.store.close()
 
 
 def back_up(
     cluster: Cluster, path: Path, rate: int, beside: Callable[[], Any] | None = None
 ) -> tuple[dict[str, Any], float]:
-    """Make a backup on virtual time; give what it came to, and how long it took."""
+    """Run a backup on virtual time, and return its statistics and duration."""
 
     async def main() -> tuple[dict[str, Any], float]:
         async with trio.open_nursery() as nursery:
@@ -115,16 +115,16 @@ def back_up(
             began = trio.current_time()
             with Meter("backup", unit="records", as_json=True) as meter:
                 pace = Pace(lambda: rate, lambda: False)
-                made = await Backup(cluster, Directory(path), meter, pace).make()  # type: ignore[arg-type]
+                summary = await Backup(cluster, Directory(path), meter, pace).make()  # type: ignore[arg-type]
             took = trio.current_time() - began
             nursery.cancel_scope.cancel()
-        return made, took
+        return summary, took
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def values(path: Path) -> dict[str, set[bytes]]:
-    """Give what records a backup holds, by group."""
+    """Return the distinct value prefixes in a backup, by Raft group."""
     place = Directory(path)
     groups = read_manifest(place)["groups"]
     return {
@@ -133,12 +133,12 @@ def values(path: Path) -> dict[str, set[bytes]]:
     }
 
 
-def test_a_slow_backup_is_of_one_moment_and_holds_no_instant(
+def test_a_slow_backup_is_consistent_and_releases_its_read_snapshots(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     held: list[int] = []
 
-    async def go_on() -> None:
+    async def keep_writing() -> None:
         await trio.sleep(1)
         for group in GROUPS:
             cluster.change(group, b"new")
@@ -146,17 +146,15 @@ def test_a_slow_backup_is_of_one_moment_and_holds_no_instant(
         await trio.sleep(HELD_S + 2 * LOOK_S)
         held.append(cluster.held())
 
-    made, took = back_up(cluster, tmp_path / "bk", 4000, go_on)
-    assert took > 5 * IDLE_S, "longer than anybody waits for a silent client"
+    summary, took = back_up(cluster, tmp_path / "bk", 4000, keep_writing)
+    assert took > 5 * IDLE_S, "longer than the idle timeout"
     assert held == [len(GROUPS), 0]
-    assert made["later"] == []
-    assert made["records"] == RECORDS * len(GROUPS)
+    assert summary["later"] == []
+    assert summary["records"] == RECORDS * len(GROUPS)
     assert values(tmp_path / "bk") == {str(group): {b"old"} for group in GROUPS}
 
 
-def test_a_node_that_is_restarted_costs_its_group_a_new_beginning(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_a_node_restart_makes_the_backup_retry_its_groups(cluster: Cluster, tmp_path: Path) -> None:
     calls = 0
 
     def restart() -> None:
@@ -166,23 +164,23 @@ def test_a_node_that_is_restarted_costs_its_group_a_new_beginning(
             cluster.exporter = Exporter(cluster.host)  # type: ignore[arg-type]
 
     cluster.before_call = restart
-    made, _ = back_up(cluster, tmp_path / "bk", 0)
-    assert made["later"] == [1, 2]
+    summary, _ = back_up(cluster, tmp_path / "bk", 0)
+    assert summary["later"] == [1, 2]
     assert values(tmp_path / "bk") == {str(group): {b"old"} for group in GROUPS}
 
 
 @pytest.mark.parametrize("wait_s", [0.0, HELD_S + 3 * LOOK_S])
-def test_what_a_silent_client_left_is_let_go(
+def test_the_export_of_an_idle_client_is_released(
     cluster: Cluster, wait_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made: list[Any] = []
+    files: list[Any] = []
     plain = tempfile.TemporaryFile
 
-    def noted(**options: Any) -> Any:
-        made.append(plain(**options))
-        return made[-1]
+    def record_file(**options: Any) -> Any:
+        files.append(plain(**options))
+        return files[-1]
 
-    monkeypatch.setattr(exporter.tempfile, "TemporaryFile", noted)
+    monkeypatch.setattr(exporter.tempfile, "TemporaryFile", record_file)
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:
@@ -190,7 +188,7 @@ def test_what_a_silent_client_left_is_let_go(
             request = exporter.ExportState(group=1)
             reply, _ = await cluster.call(NODE, "meta.export", request, timeout_s=1)
             await trio.sleep(wait_s)
-            assert bool(made) == bool(wait_s)
+            assert bool(files) == bool(wait_s)
             first = exporter.ExportState(group=1, token=reply.token, sequence=0)
             _, piece = await cluster.call(NODE, "meta.export", first, timeout_s=1)
             _, again = await cluster.call(NODE, "meta.export", first, timeout_s=1)
@@ -198,7 +196,7 @@ def test_what_a_silent_client_left_is_let_go(
             assert piece == again, "an answer may have been lost"
             await trio.sleep(IDLE_S + 2 * LOOK_S)
             assert cluster.held() == 0
-            assert all(file.closed for file in made)
+            assert all(file.closed for file in files)
             with pytest.raises(NotFound):
                 await cluster.call(NODE, "meta.export", first, timeout_s=1)
             nursery.cancel_scope.cancel()
@@ -206,7 +204,9 @@ def test_what_a_silent_client_left_is_let_go(
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_the_log_keeps_its_room(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_export_is_closed_when_the_log_needs_the_free_space(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(exporter, "ROOM_BYTES_MIN", 1 << 62)
 
     async def main() -> None:
@@ -225,7 +225,7 @@ def test_the_log_keeps_its_room(cluster: Cluster, monkeypatch: pytest.MonkeyPatc
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_changed_bit_is_damage_and_takes_no_memory(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_flipped_bit_is_detected_with_bounded_memory(cluster: Cluster, tmp_path: Path) -> None:
     """Every length in a backup is checked before memory is taken for it."""
     chance = random.Random(12)
     top = tmp_path / "bk"
@@ -244,8 +244,8 @@ def test_a_changed_bit_is_damage_and_takes_no_memory(cluster: Cluster, tmp_path:
         changed += [data[:length] for length in (0, 1, 5, len(data) // 2)]
         tracemalloc.start()
         damaged = 0
-        for one in changed:
-            path.write_bytes(one)
+        for variant in changed:
+            path.write_bytes(variant)
             with contextlib.suppress(Corrupt):
                 assert read() == whole, "a bit without meaning"
                 damaged -= 1
@@ -257,7 +257,7 @@ def test_a_changed_bit_is_damage_and_takes_no_memory(cluster: Cluster, tmp_path:
         assert damaged > 0.9 * len(changed)
 
 
-def test_a_changed_bit_of_a_node_s_answer_is_refused(cluster: Cluster) -> None:
+def test_a_flipped_bit_in_an_export_stream_is_refused(cluster: Cluster) -> None:
     chance = random.Random(13)
     out = Outgoing(cluster.store, 1)
     readers: dict[bytes, Callable[[bytes], Any]] = {

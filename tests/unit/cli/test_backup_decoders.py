@@ -1,4 +1,4 @@
-"""Whatever lies where a backup should is read or refused by name, also when its digests match."""
+"""Malformed backup files are refused with a proper error, even if their digests match."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ def test_manifests(tmp_path: Path) -> None:
     def check(data: bytes) -> None:
         put(tmp_path, "manifests/a.json", data)
         with suppress(Corrupt, Newer):
-            found = read_manifest(place)
-            root_state(place, found)
-            for number, group in found["groups"].items():
-                for one in (int(number), group["index"], group["term"], found["made_ms"]):
-                    assert 0 <= one < 1 << 64
+            parsed = read_manifest(place)
+            root_state(place, parsed)
+            for number, group in parsed["groups"].items():
+                for value in (int(number), group["index"], group["term"], parsed["made_ms"]):
+                    assert 0 <= value < 1 << 64
 
     check()
 
@@ -90,8 +90,10 @@ def test_pieces(tmp_path: Path) -> None:
     check()
 
 
-@pytest.mark.parametrize("size", [-1, UNPACKED_BYTES_MAX + (1 << 20)], ids=["unsaid", "said"])
-def test_a_piece_that_unpacks_too_far_takes_no_memory(tmp_path: Path, size: int) -> None:
+@pytest.mark.parametrize(
+    "size", [-1, UNPACKED_BYTES_MAX + (1 << 20)], ids=["undeclared", "declared"]
+)
+def test_a_decompression_bomb_is_refused_with_bounded_memory(tmp_path: Path, size: int) -> None:
     packer = zstandard.ZstdCompressor(level=1).compressobj(size)
     packed = b"".join(
         packer.compress(bytes(1 << 20)) for _ in range((UNPACKED_BYTES_MAX >> 20) + 1)

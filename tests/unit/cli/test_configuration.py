@@ -16,16 +16,16 @@ def written(tmp_path, text):
     return path
 
 
-def test_what_is_written_is_read_again(tmp_path):
-    made = Configuration(
+def test_a_configuration_round_trips(tmp_path):
+    original = Configuration(
         node=NodeSection(name='a "b"', role="storage", host="::1", port=7001),
         storage=StorageSection(disks=("/srv/1", "/srv/2"), reserve_bytes=5),
     )
-    assert load(written(tmp_path, dump(made))) == made
+    assert load(written(tmp_path, dump(original))) == original
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "expected"),
     [
         ("[nod]\n", "did you mean 'node'"),
         ("[node]\nprot = 1\n", "did you mean 'port'"),
@@ -41,16 +41,16 @@ def test_what_is_written_is_read_again(tmp_path):
             "[client]\ncache_bytes = 'much'\n",
             "line 2: client.cache_bytes must be a whole number: 'much'",
         ),
-        ("[metrics]\nlisten = '9310'\n", "line 2: '9310' is no address to listen at"),
+        ("[metrics]\nlisten = '9310'\n", "line 2: '9310' is not a listen address"),
         ("[client]\nflush_s = nan\n", "flush_s cannot be nan"),
         ("[node]\nport = 99999\n", "node.port cannot be 99999; write 0 to 65535"),
         ("[log]\nlevel = 'inof'\n", "line 2: log.level cannot be 'inof'; did you mean 'info'"),
     ],
 )
-def test_what_is_wrong_is_refused_by_name(tmp_path, text, says):
+def test_errors_name_the_file_and_the_invalid_key(tmp_path, text, expected):
     with pytest.raises(ConfigurationError) as error:
         load(written(tmp_path, text))
-    assert says in str(error.value)
+    assert expected in str(error.value)
     assert "cfs.toml" in str(error.value)
 
 
@@ -64,7 +64,7 @@ COMMENTED = '# Büro\n[node]\nname = "a"  # größer\nhost = "a.example"\n'
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp1252"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_it_may_be_saved_by_any_editor(tmp_path, encoding, end):
+def test_any_common_encoding_and_line_ending_is_accepted(tmp_path, encoding, end):
     path = tmp_path / "cfs.toml"
     path.write_bytes(COMMENTED.replace("\n", end).encode(encoding))
     assert load(path).node == NodeSection(name="a", host="a.example")
@@ -77,7 +77,7 @@ def test_a_name_in_an_old_code_page_is_not_guessed(tmp_path):
         load(path)
 
 
-def test_numbers_may_be_texts_with_units(tmp_path):
+def test_numbers_may_be_strings_with_units(tmp_path):
     text = (
         "[client]\ncache_bytes = '1,5 GB'\n[storage]\nscrub_days = '2w'\nscrub_bytes_per_s = '5M/s'"
     )
@@ -86,6 +86,6 @@ def test_numbers_may_be_texts_with_units(tmp_path):
     assert (read.storage.scrub_days, read.storage.scrub_bytes_per_s) == (14, 5 << 20)
 
 
-def test_any_text_is_written_so_that_it_is_read_again(tmp_path):
-    made = Configuration(node=NodeSection(name='a\\"b\n\t\x7f[ü]'))
-    assert load(written(tmp_path, dump(made))) == made
+def test_special_characters_round_trip(tmp_path):
+    original = Configuration(node=NodeSection(name='a\\"b\n\t\x7f[ü]'))
+    assert load(written(tmp_path, dump(original))) == original

@@ -1,4 +1,4 @@
-"""What leaves a machine in a bundle tells no secret."""
+"""A debug bundle contains no secrets."""
 
 import pytest
 
@@ -17,7 +17,7 @@ LINE = b"MIGHAgEAMBMGByqGSM49AgEGCCqGSM49"
         LINE * 7,
     ],
 )
-def test_secrets_are_taken_out(secret):
-    said = censored(b"before " + secret)
-    assert said.startswith(b"before ")
-    assert LINE not in said
+def test_secrets_are_redacted(secret):
+    redacted = censored(b"before " + secret)
+    assert redacted.startswith(b"before ")
+    assert LINE not in redacted

@@ -1,4 +1,4 @@
-"""`cfs down` tells of every process that it ended, however soon that one was gone."""
+"""`cfs down` reports every process that it stopped, even one that exits early."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cfs.fs.node.configuration import FILE_NAME
 
 
 @pytest.mark.parametrize("lost", ["", "disk full"])
-def test_a_mount_that_ends_when_it_is_detached_is_told_of(
+def test_a_daemon_that_exits_on_unmount_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], lost: str
 ) -> None:
     running = {"client"}

@@ -26,8 +26,8 @@ class Interrupted(Exception):
     pass
 
 
-def test_an_interrupted_machine_goes_on_where_it_was(tmp_path, monkeypatch):
-    """Before each step, once: it enrols a role, and writes that role's configuration."""
+def test_an_interrupted_join_resumes(tmp_path, monkeypatch):
+    """Interrupt the join once before each enrolment and each configuration write."""
     done = set()
 
     def interrupt(name):
@@ -49,8 +49,8 @@ def test_an_interrupted_machine_goes_on_where_it_was(tmp_path, monkeypatch):
 
     async def main():
         async with first_node(tmp_path) as (_, admin, _first):
-            made = [await admin.admin("token_create", role=role) for role in ROLES]
-            tokens = tuple(decode_token(one["token"]) for one in made)
+            replies = [await admin.admin("token_create", role=role) for role in ROLES]
+            tokens = tuple(decode_token(reply["token"]) for reply in replies)
             for _ in range(2 * len(ROLES)):
                 with pytest.raises(Interrupted):
                     await trio.to_thread.run_sync(enrol_machine, tokens, home, wanted)
@@ -69,11 +69,11 @@ def test_an_interrupted_machine_goes_on_where_it_was(tmp_path, monkeypatch):
     assert [c.storage.disks for c in written] == [(), (str(disk),), ()]
     assert [c.log.file for c in written] == [f"/log/{role}-cfs" for role in ROLES]
     assert "on 2 or more machines, and there are 1;" in joining.storage_shortage(home.iterdir())
-    with pytest.raises(Refused, match="name the directory above"):
+    with pytest.raises(Refused, match="specify its parent"):
         enrol_machine((), home / "meta", wanted)
 
 
-def test_a_token_comes_from_one_place(tmp_path, monkeypatch):
+def test_a_token_comes_from_exactly_one_source(tmp_path, monkeypatch):
     file = tmp_path / "token"
     file.write_text("cfs1.abc\n")
     assert read_token("cfs1.abc", None) == "cfs1.abc"
@@ -109,11 +109,11 @@ def test_a_token_is_pasted_into_a_terminal_as_one_line(monkeypatch):
         assert read_token("", Path("-")) == text
 
 
-def test_units_start_only_what_lies_where_they_look():
+def test_units_start_only_nodes_in_the_standard_directories():
     homes = {role: Path("/var/lib/cfs", role) for role in (*ROLES, "gateway")}
     assert units.units_of(homes) == ["cfs-meta", "cfs-storage", "cfs-mount", "cfs-gateway"]
     for wrong in ({"meta": Path("/srv/meta")}, {"admin": Path("/var/lib/cfs/admin")}):
-        with pytest.raises(Refused, match="leave --start away"):
+        with pytest.raises(Refused, match="omit --start"):
             units.units_of(wrong)
 
 
@@ -129,8 +129,8 @@ def test_the_directory_of_the_units_may_be_named_for_one_role_too(monkeypatch):
 
 
 def test_a_member_is_readmitted(monkeypatch, capsys):
-    asked = []
-    monkeypatch.setattr(node, "ask_admin", lambda _directory, *what: asked.append(what))
+    requests = []
+    monkeypatch.setattr(node, "ask_admin", lambda _directory, *what: requests.append(what))
     node.readmit(Path("/admin"), name="b", role="client", as_json=True)
-    assert asked == [(Readmit(name="b", role="client"),)]
+    assert requests == [(Readmit(name="b", role="client"),)]
     offers.check_answers("cfs node readmit", capsys.readouterr().out)

@@ -1,4 +1,4 @@
-"""The master key in shares: any enough of them give it back, fewer or wrong ones are refused."""
+"""Enough shares recover the master key; too few or altered shares are refused."""
 
 import itertools
 
@@ -27,7 +27,7 @@ def test_shares_are_read_however_they_were_saved(tmp_path):
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_fewer_are_refused(count):
+def test_too_few_shares_are_refused(count):
     shares = split_key(KEY, 5, 3)[:count]
     with pytest.raises(CfsError, match="needed"):
         combine_key([*shares, shares[0]])

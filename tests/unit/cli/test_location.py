@@ -1,4 +1,4 @@
-"""Which cluster a command is about, when nobody says."""
+"""How a command finds its cluster when --dir is omitted."""
 
 import os
 from pathlib import Path
@@ -16,7 +16,7 @@ from cfs.fs.node.quantity import ConfigurationError
 
 
 class Identities:
-    """Directories with a member's record only: all that is looked at."""
+    """Creates minimal identity directories that contain only a membership record."""
 
     def make(self, directory, role, cluster=b"c"):
         home = NodeDirectory(Path(directory))
@@ -26,12 +26,12 @@ class Identities:
         return home.path
 
     def save(self, path):
-        """As `Identity`, which `write_identity` saves."""
+        """Stand in for `Identity.save`, which `write_identity` calls."""
 
 
 @pytest.fixture
-def made(tmp_path, monkeypatch):
-    """Nothing of this machine or user; the present directory is `here`."""
+def identities(tmp_path, monkeypatch):
+    """Isolate the cluster search from this machine, in a fresh working directory."""
     here = tmp_path / "here"
     here.mkdir()
     monkeypatch.chdir(here)
@@ -42,8 +42,8 @@ def made(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def asked():
-    """The directory that a command gets for its words."""
+def resolve():
+    """Return a function that resolves --dir for the given command-line arguments."""
     app = typer.Typer()
 
     @app.command()
@@ -52,51 +52,55 @@ def asked():
     ) -> None:
         typer.echo(f"{path}{directory}")
 
-    def ask(*words):
+    def invoke(*words):
         done = CliRunner().invoke(app, words)
         if done.exception is not None:
             raise done.exception
         return Path(done.output.rstrip("\n"))
 
-    return ask
+    return invoke
 
 
-def test_the_first_place_that_says_anything_decides(made, asked, tmp_path, monkeypatch):
-    made.make(tmp_path / "lib/meta", "meta")
-    assert made.make(tmp_path / "lib/admin", "admin") == asked()
-    assert made.make(tmp_path / "etc", "admin") == asked()
-    named = made.make(tmp_path / "far/state/admin", "admin")
+def test_locations_are_searched_in_order_of_precedence(identities, resolve, tmp_path, monkeypatch):
+    identities.make(tmp_path / "lib/meta", "meta")
+    assert identities.make(tmp_path / "lib/admin", "admin") == resolve()
+    assert identities.make(tmp_path / "etc", "admin") == resolve()
+    named = identities.make(tmp_path / "far/state/admin", "admin")
     location.remember(named.parent)
-    assert asked() == named
-    made.make(".state/admin", "admin")
-    assert asked() == location.ADMIN
-    variable = made.make(tmp_path / "x/admin", "admin")
+    assert resolve() == named
+    identities.make(".state/admin", "admin")
+    assert resolve() == location.ADMIN
+    variable = identities.make(tmp_path / "x/admin", "admin")
     monkeypatch.setenv(location.VARIABLE, str(variable.parent))
-    assert asked() == variable
+    assert resolve() == variable
     monkeypatch.setenv(location.VARIABLE, str(variable))
-    assert asked() == variable
-    assert asked("--dir", str(named)) == named
-    assert asked("--state", str(named.parent)) == named
+    assert resolve() == variable
+    assert resolve("--dir", str(named)) == named
+    assert resolve("--state", str(named.parent)) == named
 
 
-def test_what_cfs_up_made_is_known_here_and_below_but_not_elsewhere(made, asked, tmp_path):
-    named = made.make(tmp_path / "far/state/admin", "admin")
+def test_the_state_of_cfs_up_is_found_only_at_and_below_its_working_directory(
+    identities, resolve, tmp_path
+):
+    named = identities.make(tmp_path / "far/state/admin", "admin")
     location.remember(named.parent)
     below = Path("a/b")
     below.mkdir(parents=True)
     os.chdir(below)
-    assert asked() == named
+    assert resolve() == named
     os.chdir(tmp_path)
     with pytest.raises(ConfigurationError) as refused:
-        asked()
+        resolve()
     for place in (".state", tmp_path / "etc", tmp_path / "lib"):
         assert str(place) in str(refused.value)
 
 
-def test_a_mount_tells_its_cluster_and_no_other_will_do(made, asked, tmp_path, monkeypatch):
+def test_a_mount_selects_its_own_cluster_without_fallback(
+    identities, resolve, tmp_path, monkeypatch
+):
     point = tmp_path / "mounted here"
     (point / "in").mkdir(parents=True)
-    client = made.make(tmp_path / "s/client", "client", b"mine")
+    client = identities.make(tmp_path / "s/client", "client", b"mine")
     table = tmp_path / "mountinfo"
     escaped = str(point).replace(" ", "\\040")
     table.write_text(
@@ -105,49 +109,53 @@ def test_a_mount_tells_its_cluster_and_no_other_will_do(made, asked, tmp_path, m
     monkeypatch.setattr(location, "MOUNTS", table)
     serving = Daemon(pid=1, mountpoint=str(point), directory=client, arguments=[])
     monkeypatch.setattr(location, "daemons", lambda at: [serving] if at == point else [])
-    made.make(".state/admin", "admin", b"other")
-    made.make(tmp_path / "etc/admin", "admin", b"other")
+    identities.make(".state/admin", "admin", b"other")
+    identities.make(tmp_path / "etc/admin", "admin", b"other")
     with pytest.raises(ConfigurationError, match="cluster of the mount"):
-        asked("--path", str(point / "in"))
-    mine = made.make(tmp_path / "lib/admin", "admin", b"mine")
-    assert asked("--path", str(point / "in")) == Path(f"{point / 'in'}{mine}")
+        resolve("--path", str(point / "in"))
+    mine = identities.make(tmp_path / "lib/admin", "admin", b"mine")
+    assert resolve("--path", str(point / "in")) == Path(f"{point / 'in'}{mine}")
     os.chdir(point / "in")
-    assert asked() == mine
-    beside = made.make(tmp_path / "s/admin", "admin", b"mine")
-    assert asked() == beside
+    assert resolve() == mine
+    beside = identities.make(tmp_path / "s/admin", "admin", b"mine")
+    assert resolve() == beside
 
 
-def test_a_command_that_needs_none_does_not_look_for_one(made, asked):
-    assert asked("--on", "/a/mount") == location.ADMIN
+def test_a_command_with_the_on_option_needs_no_identity(identities, resolve):
+    assert resolve("--on", "/a/mount") == location.ADMIN
 
 
-def test_several_are_named_and_not_guessed(made, asked, tmp_path):
+def test_ambiguous_identities_are_listed_instead_of_guessed(identities, resolve, tmp_path):
     for name in ("one", "two"):
-        made.make(tmp_path / "lib" / name, "admin")
-    with pytest.raises(ConfigurationError, match=r"holds several: .*/one, .*/two; say which"):
-        asked()
+        identities.make(tmp_path / "lib" / name, "admin")
+    with pytest.raises(ConfigurationError, match=r"several identities: .*/one, .*/two; choose"):
+        resolve()
 
 
-def test_a_new_cluster_is_found(made, asked, tmp_path):
+def test_a_new_cluster_is_found(identities, resolve, tmp_path):
     make(
         directory=tmp_path / "lib/meta", host="127.0.0.1", port=7001, admin=None, name="c",
         node="m", domain="", profile="2+1", shards=1, groups=1, log_file="",
     )  # fmt: skip
-    assert asked() == tmp_path / "lib/meta/admin"
+    assert resolve() == tmp_path / "lib/meta/admin"
 
 
-def test_who_is_a_member_already_is_told_to_join_as_an_administrator(made, asked, tmp_path):
-    with pytest.raises(ConfigurationError, match="make a cluster with 'cfs up'"):
-        asked()
-    made.make(tmp_path / "lib/client", "client")
+def test_a_member_without_admin_rights_is_advised_to_join_as_an_administrator(
+    identities, resolve, tmp_path
+):
+    with pytest.raises(ConfigurationError, match="create a cluster with 'cfs up'"):
+        resolve()
+    identities.make(tmp_path / "lib/client", "client")
     with pytest.raises(ConfigurationError, match="cfs node token --role admin"):
-        asked()
+        resolve()
 
 
-def test_a_directory_that_the_caller_cannot_read_is_skipped(made, asked, tmp_path, monkeypatch):
-    """Root may read everything, so the refusals that another user meets are put in."""
-    closed = made.make(".state/admin", "admin")
-    mine = made.make(tmp_path / "etc/admin", "admin")
+def test_a_directory_that_the_caller_cannot_read_is_skipped(
+    identities, resolve, tmp_path, monkeypatch
+):
+    """Permission errors are injected, because root can read everything."""
+    closed = identities.make(".state/admin", "admin")
+    mine = identities.make(tmp_path / "etc/admin", "admin")
     access, read_bytes = os.access, Path.read_bytes
 
     def read_unless_closed(path):
@@ -159,34 +167,38 @@ def test_a_directory_that_the_caller_cannot_read_is_skipped(made, asked, tmp_pat
         os, "access", lambda path, mode: Path(path) != closed and access(path, mode)
     )
     monkeypatch.setattr(Path, "read_bytes", read_unless_closed)
-    assert asked() == mine
-    assert asked("--on", "somewhere") == location.ADMIN
+    assert resolve() == mine
+    assert resolve("--on", "somewhere") == location.ADMIN
     with pytest.raises(SystemExit) as refused:
-        asked("--dir", str(closed))
+        resolve("--dir", str(closed))
     assert refused.value.code == 2
 
 
-def test_an_excluded_cluster_is_reached_only_by_naming_it(made, asked, tmp_path, monkeypatch):
-    excluded = made.make(".state/admin", "admin", b"\xab")
+def test_an_excluded_cluster_is_reached_only_by_naming_it(
+    identities, resolve, tmp_path, monkeypatch
+):
+    excluded = identities.make(".state/admin", "admin", b"\xab")
     monkeypatch.setenv(location.EXCLUDE_VARIABLE, "00,AB")
     with pytest.raises(ConfigurationError, match=location.EXCLUDE_VARIABLE):
-        asked()
-    assert asked("--on", "somewhere") != excluded
-    assert made.make(tmp_path / "lib/admin", "admin", b"other") == asked()
-    assert asked("--dir", ".state") == excluded
+        resolve()
+    assert resolve("--on", "somewhere") != excluded
+    assert identities.make(tmp_path / "lib/admin", "admin", b"other") == resolve()
+    assert resolve("--dir", ".state") == excluded
     monkeypatch.setenv(location.VARIABLE, ".state")
-    assert asked() == excluded
+    assert resolve() == excluded
 
 
 @pytest.mark.parametrize("kind", [location.MadeHere, location.MakeHere])
-def test_up_and_down_leave_an_excluded_cluster_alone_unless_it_is_named(made, monkeypatch, kind):
+def test_up_and_down_leave_an_excluded_cluster_alone_unless_it_is_named(
+    identities, monkeypatch, kind
+):
     app = typer.Typer()
 
     @app.command()
     def show(state: kind = location.STATE) -> None:
         typer.echo(state)
 
-    made.make(".state/admin", "admin", b"\xab")
+    identities.make(".state/admin", "admin", b"\xab")
     assert CliRunner().invoke(app).output == ".state\n"
     monkeypatch.setenv(location.EXCLUDE_VARIABLE, "ab")
     assert isinstance(CliRunner().invoke(app).exception, ConfigurationError)

@@ -1,4 +1,4 @@
-"""A short command starts soon: it imports what it needs and not the whole program."""
+"""Commands start quickly because they import only the modules that they need."""
 
 import json
 import os
@@ -52,7 +52,7 @@ finally:
     assert not modules & set(without)
 
 
-def test_it_says_its_version():
+def test_the_version_is_printed():
     done = subprocess.run(
         [sys.executable, "-m", "cfs.cli.main", "--version"],
         capture_output=True,
@@ -63,7 +63,7 @@ def test_it_says_its_version():
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "expected"),
     [
         ("cfs st", "status"),
         ("cfs admin node set --do", "--domain"),
@@ -73,34 +73,34 @@ def test_it_says_its_version():
         ("cfs mount /x", ""),
     ],
 )
-def test_a_shell_completes_without_importing_commands(line, said):
+def test_a_shell_completes_without_importing_commands(line, expected):
     program = "import sys; from cfs.cli import main\ntry: main.main()\nfinally: print(*sys.modules)"
     words = {"COMP_WORDS": line, "COMP_CWORD": str(len(line.split()) - 1)}
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60,
         env={**os.environ, **words, "_CFS_COMPLETE": "complete_bash"},
     )  # fmt: skip
-    *found, modules = done.stdout.splitlines()
-    assert " ".join(found) == said
+    *completions, modules = done.stdout.splitlines()
+    assert " ".join(completions) == expected
     assert not {"trio", "cfs.cli.commands.status", "cfs.cli.ask"} & set(modules.split())
 
 
 @pytest.mark.parametrize(
-    ("words", "said", "code"),
+    ("words", "expected", "code"),
     [
-        ("status --dir /none", "/none/cfs.toml is not there", 2),
+        ("status --dir /none", "/none/cfs.toml does not exist", 2),
         ("events --limt 3", "No such command 'events'", 2),
         ("status --limt 3", "No such option: --limt", 2),
         ("trash list /none", "/none is not on a mounted CFS", 1),
     ],
 )
-def test_programs_are_told_failures_as_json(words, said, code, monkeypatch, capsys):
+def test_failures_are_printed_as_json(words, expected, code, monkeypatch, capsys):
     monkeypatch.setattr(main, "guard", lambda: None)
     monkeypatch.setattr(sys, "argv", ["cfs", *words.split(), "--json"])
     with pytest.raises(SystemExit) as ended:
         main.main()
     shown = capsys.readouterr()
     failure = json.loads(shown.err)
-    assert said in failure["error"]
+    assert expected in failure["error"]
     assert failure["exit_code"] == ended.value.code == code
     assert shown.out == ""

@@ -1,4 +1,4 @@
-"""Memory that only Python's collector would free is looked for when a process has grown."""
+"""Reference cycles are collected when a process's memory use has grown."""
 
 import gc
 import weakref
@@ -16,7 +16,7 @@ class Ring:
         self.itself = self
 
 
-def test_cycles_are_looked_for_when_memory_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cycles_are_collected_when_memory_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(malloc, "_trim", lambda _kept_bytes: None)
     used = [100 << 20]
 
@@ -26,13 +26,13 @@ def test_cycles_are_looked_for_when_memory_has_grown(monkeypatch: pytest.MonkeyP
             await trio.sleep(TRIM_S / 2)
             ring = weakref.ref(Ring())
             await trio.sleep(TRIM_S)
-            assert ring() is not None, "nothing has grown: the look would be for nothing"
+            assert ring() is not None, "no collection without growth"
             used[0] += GROWN_BYTES + 1
             await trio.sleep(TRIM_S)
             assert ring() is None
             ring = weakref.ref(Ring())
             await trio.sleep(TRIM_S)
-            assert ring() is not None, "what is left is what growth counts from"
+            assert ring() is not None, "growth counts from the last collection"
             nursery.cancel_scope.cancel()
 
     gc.disable()

@@ -22,47 +22,47 @@ def top_command() -> Any:
     return typer.main.get_command(tree())
 
 
-def test_manual_pages_say_what_the_commands_say():
-    made = pages()
+def test_the_man_pages_are_up_to_date():
+    generated = pages()
     committed = {p.name: p.read_text() for p in (TOP / "man").glob("*.1")}
-    assert committed == made, "run 'make man'"
+    assert committed == generated, "run 'make man'"
 
 
-def test_the_page_on_configuration_says_what_the_code_says():
+def test_the_configuration_reference_is_up_to_date():
     assert (TOP / "docs/configuration.md").read_text() == reference.page(), "run 'make man'"
 
 
-def test_shells_complete_what_the_commands_take():
-    made = completion.text_of(top_command())
-    assert completion.FILE.read_text() == made, "run 'make man'"
+def test_the_completion_data_is_up_to_date():
+    generated = completion.text_of(top_command())
+    assert completion.FILE.read_text() == generated, "run 'make man'"
 
 
 def commands(command, *words):
-    """Every command of the tree, as its words."""
+    """Return every command in the tree as a tuple of words."""
     below = getattr(command, "commands", None)
     if not below:
         return {words}
-    return {found for name, one in below.items() for found in commands(one, *words, name)}
+    return {path for name, child in below.items() for path in commands(child, *words, name)}
 
 
 def test_messages_name_commands_that_exist():
-    there = commands(top_command())
-    groups = {words[:count] for words in there for count in range(1, len(words))}
+    existing = commands(top_command())
+    groups = {words[:count] for words in existing for count in range(1, len(words))}
     wrong, heads = [], f"(?:{'|'.join(GROUPS)})"
     for path in sorted((TOP / "cfs").rglob("*.py")):
-        for said in re.findall(
+        for mention in re.findall(
             rf"(?:(?:\brun|\bwith|\bor|\band|`) ?cfs |\bcfs (?={heads} [a-z]))((?:[a-z0-9-]+ ?)+)",
             path.read_text(),
         ):
-            words = tuple(said.split())
+            words = tuple(mention.split())
             begun = {words[:count] for count in range(1, len(words) + 1)}
-            if words not in groups and not begun & there:
-                wrong.append(f"{path.relative_to(TOP)}: cfs {said}")
+            if words not in groups and not begun & existing:
+                wrong.append(f"{path.relative_to(TOP)}: cfs {mention}")
     assert wrong == []
 
 
 def accept(line, *, whole=True):
-    """Have a command parse what is typed after it; give its words. `whole`: nothing is left out."""
+    """Parse a command line and return the command's name; `whole` requires all arguments."""
     command, words, name = top_command(), shlex.split(line)[1:], ["cfs"]
     while hasattr(command, "commands"):
         if not (words or whole):
@@ -77,7 +77,7 @@ def accept(line, *, whole=True):
     return " ".join(name)
 
 
-def test_pages_type_commands_and_options_that_exist():
+def test_the_manual_uses_only_commands_and_options_that_exist():
     count = 0
     for page in [TOP / "README.md", *(TOP / "docs").rglob("*.md")]:
         text = page.read_text()
@@ -95,13 +95,13 @@ def test_pages_type_commands_and_options_that_exist():
     assert count > 15
 
 
-def test_every_command_has_an_example_that_it_takes():
-    there = {"cfs " + " ".join(words) for words in commands(top_command())}
-    assert {accept(line) for line in LINES} == there
+def test_every_command_has_a_valid_example():
+    existing = {"cfs " + " ".join(words) for words in commands(top_command())}
+    assert {accept(line) for line in LINES} == existing
 
 
 @pytest.mark.parametrize("line", ["--help", "admin -h", "admin job --help"])
-def test_commands_are_listed_the_same_without_reading_them(line, capsys):
+def test_the_fast_help_listing_matches_the_full_command_tree(line, capsys):
     words, shown = line.split(), []
     for command in (completion.listing(words), tree()):
         with pytest.raises(SystemExit):
@@ -118,7 +118,7 @@ def test_help_ends_with_examples():
         assert line in done.stdout
 
 
-def test_what_only_shows_something_shows_it_to_programs_too():
+def test_every_query_command_has_a_json_option():
     shows = {"check", "diff", "events", "explain", "findings", "jobs", "list", "settings", "show",
              "status", "top"}  # fmt: skip
     without = [name for name, command in _walk(top_command(), "cfs")

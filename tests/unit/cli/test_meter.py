@@ -1,4 +1,4 @@
-"""What a command does by itself is shown as jobs are."""
+"""The progress of local work is displayed like that of a cluster job."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from cfs.cli.output.meter import Meter
 
 
-def test_people_see_a_bar(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_output_shows_a_progress_bar(capsys: pytest.CaptureFixture[str]) -> None:
     with Meter("backup", unit="records", total=10) as meter:
         meter.advance(10, "group 3")
     assert "100 %, 10 records of 10 records" in " ".join(capsys.readouterr().err.split())
 
 
-def test_programs_get_events(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_has_progress_events(capsys: pytest.CaptureFixture[str]) -> None:
     with Meter("backup", unit="records", total=10, as_json=True) as meter:
         meter.advance(10, "group 3")
     events = [json.loads(line) for line in capsys.readouterr().out.splitlines()]

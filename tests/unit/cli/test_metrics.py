@@ -1,4 +1,4 @@
-"""`/metrics` and `/health` as a program that asks for them meets them."""
+"""The `/metrics` and `/health` routes, tested with an HTTP client."""
 
 import http.client
 import json
@@ -26,8 +26,8 @@ def process(listen):
     )  # fmt: skip
 
 
-def ask(port, *requests):
-    """Send requests on one connection; give status, kind and body of each answer."""
+def send_requests(port, *requests):
+    """Send requests on one connection; return each response's status, type and body."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     answers = []
     for method, path in requests:
@@ -38,8 +38,8 @@ def ask(port, *requests):
     return answers
 
 
-def serve(story, *, ailment="", **options):
-    """Await `story(port)` beside the service."""
+def serve(story, *, health_error="", **options):
+    """Run `story(port)` in a thread while the monitoring service is up."""
     port = free_port()
 
     async def main():
@@ -48,7 +48,7 @@ def serve(story, *, ailment="", **options):
                 await nursery.start(
                     lambda task_status: metrics.serve(
                         process(f"127.0.0.1:{port}"), lambda page: page.put(DIRTY, 12),
-                        lambda: ailment, task_status=task_status, **options,
+                        lambda: health_error, task_status=task_status, **options,
                     )
                 )  # fmt: skip
                 result = await trio.to_thread.run_sync(story, port)
@@ -58,10 +58,10 @@ def serve(story, *, ailment="", **options):
     return trio.run(main)
 
 
-def test_what_is_there_is_answered_and_nothing_else():
-    asked = [("GET", "/metrics"), ("HEAD", "/metrics"), ("GET", "/"), ("GET", "/x"),
+def test_only_the_documented_routes_are_served():
+    requests = [("GET", "/metrics"), ("HEAD", "/metrics"), ("GET", "/"), ("GET", "/x"),
              ("POST", "/health"), ("GET", "/health/")]  # fmt: skip
-    answers = serve(lambda port: ask(port, *asked))
+    answers = serve(lambda port: send_requests(port, *requests))
     assert [status for status, _, _ in answers] == [200, 200, 200, 404, 405, 200]
     assert answers[0][1].startswith("text/plain; version=0.0.4")
     assert "\ncfs_client_dirty_bytes 12\n" in answers[0][2]
@@ -70,11 +70,17 @@ def test_what_is_there_is_answered_and_nothing_else():
     assert json.loads(answers[5][2])["status"] == "ok"
 
 
-def test_a_process_that_cannot_do_its_job_says_why():
-    ((status, kind, body),) = serve(lambda port: ask(port, ("GET", "/health")), ailment="no disk")
+def test_an_unhealthy_process_reports_the_reason():
+    ((status, kind, body),) = serve(
+        lambda port: send_requests(port, ("GET", "/health")), health_error="no disk"
+    )
     assert (status, kind) == (503, "application/json")
-    told = json.loads(body)
-    assert (told["status"], told["reason"], told["node"]) == ("failing", "no disk", "b\u00e4r")
+    health = json.loads(body)
+    assert (health["status"], health["reason"], health["node"]) == (
+        "failing",
+        "no disk",
+        "b\u00e4r",
+    )
 
 
 def taken():
@@ -91,7 +97,7 @@ def test_an_address_that_is_taken_is_named():
         trio.run(metrics.serve, process(listen), None, None)
 
 
-def test_the_next_process_waits_for_the_address_of_the_one_that_ends():
+def test_a_new_daemon_waits_for_the_old_one_to_release_the_address():
     sock, port = taken()
 
     async def main():
@@ -104,14 +110,16 @@ def test_the_next_process_waits_for_the_address_of_the_one_that_ends():
             )  # fmt: skip
             sock.close()
             await trio.sleep(2 * metrics.RETRY_S)
-            ((status, _, _),) = await trio.to_thread.run_sync(ask, port, ("GET", "/health"))
+            ((status, _, _),) = await trio.to_thread.run_sync(
+                send_requests, port, ("GET", "/health")
+            )
             nursery.cancel_scope.cancel()
             return status
 
     assert trio.run(main) == 200
 
 
-def test_a_mount_goes_on_without_an_address_that_nobody_gives_up():
+def test_a_mount_continues_if_the_metrics_address_stays_busy():
     sock, port = taken()
     with sock, structlog.testing.capture_logs() as logs:
         listen = process(f"127.0.0.1:{port}")
@@ -126,9 +134,9 @@ def test_processes_keep_their_addresses_from_one_start_to_the_next(tmp_path):
     ports = iter([11, 12, 13])
     first = Addresses(tmp_path, lambda taken: (next(ports), taken)[0])
     assert first.choose(["meta1", "client"]) == {"meta1": "127.0.0.1:11", "client": ":9"}
-    said = first.write()
-    assert said[0].endswith(f"{CONFIGURATION}")
-    assert "client, meta1 ran before" in said[1]
+    hints = first.write()
+    assert hints[0].endswith(f"{CONFIGURATION}")
+    assert "client, meta1 already ran" in hints[1]
     assert (tmp_path / RULES).exists()
     again = Addresses(tmp_path, lambda _taken: 99)
     assert again.choose(["client", "meta1"]) == {"meta1": "127.0.0.1:11", "client": ":9"}

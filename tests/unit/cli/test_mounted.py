@@ -1,4 +1,4 @@
-"""What a command is about when it names no place, and what else concerns a place."""
+"""Selection of the default mount, and translation of paths on a mount."""
 
 from types import SimpleNamespace
 
@@ -10,31 +10,31 @@ from cfs.core.errors import Refused
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "are"),
+    ("first", "other", "are"),
     [
         ("/", "/home", True), ("/home", "/home", True), ("/home/ann", "/home", True),
         ("/home", "/homes", False), ("/home/ann", "/home/bob", False),
     ],
 )  # fmt: skip
-def test_places_above_and_below_each_other_are_related(one, other, are):
-    assert related(one, other) is related(other, one) is are
+def test_ancestor_and_descendant_paths_are_related(first, other, are):
+    assert related(first, other) is related(other, first) is are
 
 
 @pytest.mark.parametrize(
-    ("points", "here", "found"),
+    ("points", "here", "expected"),
     [
         (["/cfs"], "/", "/cfs"), (["/cfs", "/tmp"], "/tmp", "/tmp"),
         ([], "/", "'cfs mount'"), (["/cfs", "/mnt"], "/", "mounted at /cfs, /mnt"),
     ],
 )  # fmt: skip
-def test_the_mount_is_the_one_stood_in_or_the_only_one(monkeypatch, points, here, found):
-    there = [SimpleNamespace(point=point, kind=KIND, root="/", source="cfs:a") for point in points]
-    monkeypatch.setattr(mounted, "mounts", lambda: there)
+def test_the_default_mount_is_the_current_or_the_only_one(monkeypatch, points, here, expected):
+    table = [SimpleNamespace(point=point, kind=KIND, root="/", source="cfs:a") for point in points]
+    monkeypatch.setattr(mounted, "mounts", lambda: table)
     monkeypatch.chdir(here)
-    if found.startswith("/"):
-        assert str(mount_here()) == found
+    if expected.startswith("/"):
+        assert str(mount_here()) == expected
     else:
-        with pytest.raises(Refused, match=found):
+        with pytest.raises(Refused, match=expected):
             mount_here()
 
 
@@ -47,10 +47,12 @@ def test_the_mount_is_the_one_stood_in_or_the_only_one(monkeypatch, points, here
         ("/home", "cfs:a/deep", "/home/b/c", "/deep/home/b/c"),
     ],
 )
-def test_a_path_is_the_same_whatever_shows_it(monkeypatch, tmp_path, root, source, seen, inside):
-    """A bind mount shows a part of a mount, and that one may show a part of the file system."""
-    there = [SimpleNamespace(point=str(tmp_path), kind=KIND, root=root, source=source)]
-    monkeypatch.setattr(mounted, "mounts", lambda: there)
+def test_bind_and_subdirectory_mounts_resolve_to_the_same_cfs_path(
+    monkeypatch, tmp_path, root, source, seen, inside
+):
+    """A bind mount can expose part of a mount that itself exposes only a subdirectory."""
+    table = [SimpleNamespace(point=str(tmp_path), kind=KIND, root=root, source=source)]
+    monkeypatch.setattr(mounted, "mounts", lambda: table)
     place = place_of(tmp_path / "b/c")
     assert (place.seen, place.inside) == (seen, inside)
     assert place.at(inside) == tmp_path / "b/c"

@@ -1,4 +1,4 @@
-"""`cfs node own`: what root served until now goes on as another user."""
+"""`cfs node own` safely transfers a node's files from root to the service user."""
 
 import functools
 import os
@@ -23,8 +23,8 @@ def node(tmp_path):
     """A storage node's directory with a disk of its own, made by root."""
     directory = tmp_path / "closed" / "storage"
     disk = tmp_path / "disks" / "one"
-    for made in (directory / "identity", disk / "index"):
-        made.mkdir(parents=True, mode=0o700)
+    for path in (directory / "identity", disk / "index"):
+        path.mkdir(parents=True, mode=0o700)
     (tmp_path / "closed").chmod(0o700)
     (directory / FILE_NAME).write_text(
         f'[node]\nname = "s"\nrole = "storage"\n[storage]\ndisks = ["{disk}"]\n'
@@ -33,7 +33,7 @@ def node(tmp_path):
     return directory, disk
 
 
-def test_everything_of_root_is_given(node):
+def test_all_files_of_root_are_transferred(node):
     directory, disk = node
     own.own(directory, "nobody")
     for place in (directory, disk):
@@ -44,7 +44,7 @@ def test_everything_of_root_is_given(node):
     assert (directory / "left").stat().st_uid == NOBODY.pw_uid
 
 
-def test_nothing_that_lies_elsewhere_is_given(node, tmp_path):
+def test_linked_and_foreign_files_keep_their_owner(node, tmp_path):
     directory, disk = node
     kept = [tmp_path / name for name in ("linked", "pointed-to", "anothers")]
     for path in kept:
@@ -58,14 +58,14 @@ def test_nothing_that_lies_elsewhere_is_given(node, tmp_path):
     assert (directory / "anothers").stat().st_uid == 1234
 
 
-def test_who_is_not_there_is_named(node):
+def test_an_unknown_user_is_refused(node):
     with pytest.raises(Refused, match="no user nobody-at-all"):
         own.own(node[0], "nobody-at-all")
 
 
 @pytest.fixture
 def private(tmp_path):
-    """A closed directory of root's that holds a secret, outside of the node."""
+    """Create a private root-owned directory with a secret, outside the node."""
     directory = tmp_path / "private" / "etc"
     directory.mkdir(parents=True, mode=0o700)
     directory.parent.chmod(0o700)
@@ -173,7 +173,7 @@ def test_root_neither_writes_nor_bundles_files_through_links_of_the_user(node, p
     (directory / "log").mkdir()
     (directory / "log/node.log").write_text("a line")
     (directory / "log/linked.log").symlink_to(private / "shadow")
-    logs = {name: data for name, data in debug._of_node(directory) if name.endswith(".log")}
+    logs = {name: data for name, data in debug._node_files(directory) if name.endswith(".log")}
     assert logs == {"storage/log/node.log": b"a line"}
 
 

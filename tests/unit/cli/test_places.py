@@ -1,4 +1,4 @@
-"""Where a bucket is: what was typed counts, then the configuration, then what others use too."""
+"""The S3 endpoint comes from the option, then the configuration, then the environment."""
 
 import pytest
 
@@ -6,12 +6,12 @@ from cfs.cli.places import open_place
 from cfs.fs.backup import s3
 from cfs.fs.node.configuration import ConfigurationError, S3Section
 
-AROUND = "http://127.0.0.1:9"
+ENV_ENDPOINT = "http://127.0.0.1:9"
 
 
 @pytest.fixture
 def account(monkeypatch, tmp_path):
-    """Open a place; give the account that it is opened with."""
+    """Return a function that opens an S3 destination and returns the account it used."""
     file = tmp_path / "credentials"
     file.write_text("[default]\naws_access_key_id = a\naws_secret_access_key = b\n")
     monkeypatch.setattr(s3, "Bucket", lambda _bucket, _prefix, account: account)
@@ -22,23 +22,23 @@ def account(monkeypatch, tmp_path):
     return opened
 
 
-def test_an_endpoint_of_the_environment_counts_where_none_was_named(monkeypatch, capsys, account):
-    monkeypatch.setenv("AWS_ENDPOINT_URL", AROUND)
+def test_the_environment_supplies_the_endpoint_only_as_a_fallback(monkeypatch, capsys, account):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", ENV_ENDPOINT)
     assert account(endpoint="http://typed").endpoint == "http://typed"
     assert account(section=S3Section(endpoint="http://file")).endpoint == "http://file"
     assert capsys.readouterr().err == ""
-    assert account().endpoint == AROUND
-    assert capsys.readouterr().err == f"the S3 service is {AROUND}, as AWS_ENDPOINT_URL says\n"
+    assert account().endpoint == ENV_ENDPOINT
+    assert capsys.readouterr().err == f"the S3 service is {ENV_ENDPOINT}, set by AWS_ENDPOINT_URL\n"
 
 
-def test_without_any_it_is_that_of_aws(monkeypatch, account):
+def test_the_default_endpoint_is_aws(monkeypatch, account):
     monkeypatch.delenv("AWS_ENDPOINT_URL", raising=False)
     monkeypatch.delenv("AWS_ENDPOINT_URL_S3", raising=False)
     assert account().endpoint == ""
 
 
 @pytest.mark.parametrize("place", ["https://minio.example/cfs", "S3://backups", "nas:/export/cfs"])
-def test_an_address_is_no_directory(monkeypatch, tmp_path, place):
+def test_a_url_is_not_treated_as_a_directory(monkeypatch, tmp_path, place):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigurationError, match="neither a directory nor s3://BUCKET"):
         open_place(place)

@@ -21,35 +21,35 @@ def sleeper(tmp_path):
 
 
 def _wait_for_words(pid):
-    """Wait for a new process's command line: exec answers before the kernel shows it."""
+    """Wait until /proc shows a new process's command line, which lags behind exec."""
     deadline = time.monotonic() + 10
     while not Path(f"/proc/{pid}/cmdline").read_bytes():
         assert time.monotonic() < deadline, f"process {pid} shows no command line"
         time.sleep(0.001)
 
 
-def test_nobody_runs_where_nothing_was_claimed(tmp_path, sleeper):
+def test_no_process_is_found_without_a_pid_file(tmp_path, sleeper):
     assert processes.running(tmp_path) is None
 
 
-def test_a_claim_is_good_while_its_process_lives(tmp_path):
+def test_a_pid_file_is_valid_while_its_process_lives(tmp_path):
     processes.claim(tmp_path)
     assert processes.running(tmp_path) == os.getpid()
 
 
-def test_a_reused_process_id_is_not_taken_for_it(tmp_path, sleeper):
+def test_a_reused_pid_is_not_mistaken_for_the_process(tmp_path, sleeper):
     (tmp_path / processes.PID_FILE).write_text(f"{sleeper.pid} 1\n")
     assert processes.running(tmp_path) is None
 
 
-def test_an_unreadable_claim_is_looked_for_by_command_line(tmp_path, sleeper):
+def test_an_unreadable_pid_file_falls_back_to_the_command_line(tmp_path, sleeper):
     (tmp_path / processes.PID_FILE).write_text("")
     assert processes.running(tmp_path) == sleeper.pid
     assert processes.stop(tmp_path, patience_s=5)
 
 
 @pytest.mark.parametrize(("end", "tries"), [("kill -SEGV $$", 2), ("exit 1", 1)])
-def test_what_a_signal_ended_at_its_start_is_tried_once_more(tmp_path, monkeypatch, end, tries):
+def test_a_process_killed_by_a_signal_at_startup_is_retried_once(tmp_path, monkeypatch, end, tries):
     program = tmp_path / "program"
     program.write_text(f"#!/bin/sh\necho begun >>{tmp_path}/begun\n{end}\n")
     program.chmod(0o755)
@@ -67,7 +67,7 @@ def test_a_node_takes_no_modules_from_where_it_is_started(tmp_path, monkeypatch)
         processes.start(["serve", "meta", "--dir", str(tmp_path)], tmp_path, tmp_path / "output")
 
 
-def test_the_last_line_is_told_where_there_is_one(tmp_path):
+def test_the_last_output_line_is_returned_if_there_is_one(tmp_path):
     output = tmp_path / "output"
     assert processes.last_line(output) == "no message"
     output.write_text("begun\ncfs: no\n\n")
@@ -82,8 +82,8 @@ ENDS = [
 ]
 
 
-@pytest.mark.parametrize(("end", "said"), ENDS)
-def test_how_a_process_ended_is_known_afterwards(tmp_path, end, said):
+@pytest.mark.parametrize(("end", "expected"), ENDS)
+def test_the_exit_outcome_is_recorded(tmp_path, end, expected):
     script = f"""
 import sys
 from pathlib import Path
@@ -94,4 +94,4 @@ assert processes.failure(at) is None
 {end}
 """
     subprocess.run([sys.executable, "-c", script, tmp_path], check=True)
-    assert processes.failure(tmp_path) == said
+    assert processes.failure(tmp_path) == expected

@@ -1,4 +1,4 @@
-"""Values in the forms that people write, and what is not guessed."""
+"""Parsing of sizes, rates, durations and addresses, and refusal of ambiguous input."""
 
 import pytest
 
@@ -46,21 +46,21 @@ REFUSED = {
     ("read", "text", "value"),
     [(read, text, value) for read, forms in READ.items() for text, value in forms.items()],
 )
-def test_what_people_write_is_read(read, text, value):
+def test_common_forms_are_parsed(read, text, value):
     assert read(text) == value
 
 
 @pytest.mark.parametrize(
     ("read", "text"), [(read, text) for read, texts in REFUSED.items() for text in texts]
 )
-def test_what_may_mean_two_things_or_none_is_refused_by_name(read, text):
+def test_ambiguous_or_invalid_input_is_refused(read, text):
     with pytest.raises(ConfigurationError) as refused:
         read(text)
     assert str(text) in str(refused.value)
 
 
 @pytest.mark.parametrize("storages", range(1, 9))
-def test_the_usual_profile_fits_its_storage_nodes(storages):
+def test_the_default_profile_fits_its_storage_nodes(storages):
     profile = quantity.profile_for(storages)
     assert profile.total <= storages
     assert quantity.parse_profile(f"{profile.data}+{profile.parity}") == profile

@@ -1,4 +1,4 @@
-"""After a change the limits in force are said, not that there are some."""
+"""`cfs quota set` prints the resulting limits."""
 
 from types import SimpleNamespace
 
@@ -12,10 +12,10 @@ from cfs.core.api.quota import UNLIMITED, USER
 
 
 @pytest.mark.parametrize(
-    ("limits", "says"),
+    ("limits", "expected"),
     [
-        ({}, "no limit is in force"),
-        ({"bytes_hard": UNLIMITED}, "no limit is in force"),
+        ({}, "no limit is set"),
+        ({"bytes_hard": UNLIMITED}, "no limit is set"),
         ({"bytes_hard": 10 << 30}, "at most 10.0 GiB; it uses 1.0 KiB and 3 inodes"),
         (
             {"bytes_soft": 8 << 30, "inodes_hard": 100},
@@ -23,25 +23,25 @@ from cfs.core.api.quota import UNLIMITED, USER
         ),
     ],
 )
-def test_what_is_in_force_is_said(limits, says):
+def test_the_current_limits_are_described(limits, expected):
     row = QuotaRow(kind="user", id=7, bytes=1024, inodes=3, promised=0, grace_s=604_800, **limits)
-    assert in_force(row).startswith(says)
+    assert in_force(row).startswith(expected)
 
 
-def test_nothing_limits_who_has_no_row():
-    assert in_force(None).startswith("no limit is in force")
+def test_a_missing_quota_row_means_no_limit():
+    assert in_force(None).startswith("no limit is set")
 
 
 @pytest.mark.parametrize(("command", "refused"), [("set", True), ("remove", False)])
-def test_a_number_that_no_user_has_gets_no_limit_but_can_lose_one(monkeypatch, command, refused):
-    asked = []
+def test_a_quota_for_an_invalid_uid_can_be_removed_but_not_set(monkeypatch, command, refused):
+    requests = []
 
     def ask(_directory, request):
-        asked.append(request)
+        requests.append(request)
         return SimpleNamespace(job=0, quotas=())
 
     monkeypatch.setattr(quota, "ask_admin", ask)
     words = [command, "--user", str(1 << 32), "--dir", "administrator"]
     done = CliRunner().invoke(quota.app, words + ["--bytes", "1G"] * refused)
     assert bool(done.exit_code) == refused
-    assert (QuotaRemove(kind=USER, id=1 << 32) in asked) == (not refused)
+    assert (QuotaRemove(kind=USER, id=1 << 32) in requests) == (not refused)

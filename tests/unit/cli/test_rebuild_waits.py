@@ -14,7 +14,7 @@ from cfs.core.errors import Refused
 
 
 def status(role: str, *voters: int) -> SimpleNamespace:
-    """Give what is known of one shard, in which node 1 has that role."""
+    """Return a cluster status with one shard, in which node 1 has the given Raft role."""
     heartbeat = SimpleNamespace(groups=[SimpleNamespace(group=2, term=7, role=role)])
     return SimpleNamespace(
         nodes=[SimpleNamespace(node_id=1, state="in", heartbeat=heartbeat)],
@@ -23,7 +23,7 @@ def status(role: str, *voters: int) -> SimpleNamespace:
 
 
 def terms_after(*answers: SimpleNamespace) -> dict[int, int]:
-    """Give where node 2 begins; it may ask no more often than there are answers."""
+    """Return node 2's starting terms, given a fixed sequence of status replies."""
     fetch = mock.Mock(side_effect=answers)
     with mock.patch.object(rebuild_meta, "fetch", fetch), mock.patch.object(waiting, "PAUSE_S", 0):
         return rebuild_meta.terms_once_led(Path("meta2"), 2)

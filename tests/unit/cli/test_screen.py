@@ -1,4 +1,4 @@
-"""Names and messages are shown as they are, whatever they hold, and steer no terminal."""
+"""Names and messages are printed literally and cannot control the terminal."""
 
 import ast
 import io
@@ -36,7 +36,7 @@ def test_a_name_is_printed_as_it_is(name):
         assert name in printed(thing)
 
 
-def test_a_name_steers_no_terminal():
+def test_a_name_cannot_control_the_terminal():
     table = Table("column")
     table.add_row(HOSTILE)
     for thing in (HOSTILE, table, styled(HOSTILE, "yellow")):
@@ -61,14 +61,14 @@ def test_one_line_stays_one_line():
 
 
 @pytest.mark.parametrize("name", ["a b", "it's", "plain", "a\nb'\\c", os.fsdecode(b"\xffx"), "$x"])
-def test_a_path_in_a_proposed_command_is_that_path_in_a_shell(name):
-    said = subprocess.run(
+def test_a_quoted_path_round_trips_through_the_shell(name):
+    result = subprocess.run(
         ["bash", "-c", f"printf %s {typed(name)}"], capture_output=True, check=True
     )
-    assert said.stdout == os.fsencode(name)
+    assert result.stdout == os.fsencode(name)
 
 
-def test_what_is_echoed_steers_no_terminal_but_rich_does():
+def test_echo_escapes_control_characters_but_rich_keeps_its_colours():
     program = f"""
 import sys, typer
 from rich.live import Live
@@ -92,7 +92,7 @@ with Live(refresh_per_second=1) as live:
     assert "\x1b[31m[id]\\xfe\x1b[0m" in seen
 
 
-def test_a_command_says_every_name_as_it_is(tmp_path):
+def test_a_command_prints_names_literally(tmp_path):
     (tmp_path / "master.key").write_bytes(bytes(32))
     out = os.fsencode(tmp_path / f"[id]{HOSTILE}") + b"\xff"
     words = [sys.executable, "-m", "cfs.cli.main", "key", "split", "--dir", tmp_path, "--out", out]
@@ -104,9 +104,9 @@ def test_a_command_says_every_name_as_it_is(tmp_path):
     assert f"[id]{HARMLESS}\\xff has no master.key" in done.stderr.decode()
 
 
-def test_what_commands_print_goes_through_the_screen():
-    """Rich's own console takes brackets in names for markup."""
-    found = set()
+def test_all_commands_use_the_escaping_console():
+    """Rich's default console would interpret brackets in names as markup."""
+    offenders = set()
     for path in COMMANDS.rglob("*.py"):
         text = path.read_text()
         names = {
@@ -116,5 +116,5 @@ def test_what_commands_print_goes_through_the_screen():
             for name in node.names
         }
         if "[/]" in text or names & {"Console", "print"}:
-            found.add(path.name)
-    assert not found
+            offenders.add(path.name)
+    assert not offenders

@@ -1,4 +1,4 @@
-"""What a node's own disks keep it from is told in one line, and a lost disk is given up by name."""
+"""Disk errors at node startup are reported in one line, and a lost disk can be replaced."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.contract import offers
         (errno.EIO, "replace it"),
     ],
 )
-def test_what_a_disk_refuses_is_one_line(tmp_path: Path, monkeypatch, code: int, remedy: str):
+def test_a_disk_error_is_reported_in_one_line(tmp_path: Path, monkeypatch, code: int, remedy: str):
     def fail(*_: object, **__: object) -> None:
         inner = OSError(code, os.strerror(code), "/mnt/a/x")
         raise ExceptionGroup("nursery", [ExceptionGroup("nursery", [inner])])
@@ -42,9 +42,11 @@ def test_what_a_disk_refuses_is_one_line(tmp_path: Path, monkeypatch, code: int,
     for role in (serve.storage, serve.meta):
         with pytest.raises(ProcessError) as caught:
             role(tmp_path)
-        said = str(caught.value)
-        assert said.startswith(f"the node in {tmp_path} cannot run ({os.strerror(code)}: /mnt/a/x:")
-        assert remedy in said
+        message = str(caught.value)
+        assert message.startswith(
+            f"the node in {tmp_path} cannot run ({os.strerror(code)}: /mnt/a/x:"
+        )
+        assert remedy in message
 
 
 def test_a_fault_of_the_program_is_not_blamed_on_a_disk():
@@ -55,7 +57,7 @@ def test_a_fault_of_the_program_is_not_blamed_on_a_disk():
 
 @pytest.fixture
 def node(tmp_path: Path) -> Path:
-    """Make what `replace-disk` reads of a storage node's directory; its disk `b` is not there."""
+    """Create a minimal storage node directory whose disk `b` is missing."""
     member = Membership(node_id=1, name="s1", role="storage", cluster_id=b"c" * 16)
     (tmp_path / "identity").mkdir()
     (tmp_path / "identity" / "member").write_bytes(b"\x01" + msgspec.msgpack.encode(member))
@@ -73,16 +75,16 @@ def _check_of(text: bytes) -> int:
     return msgspec.json.decode(text, type=Identity).checksum()
 
 
-def test_a_lost_disk_is_given_up_and_no_other(node: Path, capsys):
+def test_only_a_missing_disk_can_be_replaced(node: Path, capsys):
     ledger = Ledger(FileNote(node / FILE_NAME), str(node))
     with pytest.raises(NotFound, match=r"it has .*/a, .*/b"):
         replace_disk(node, Path("c"))
-    with pytest.raises(Refused, match=r"/a \(id aa\) is there"):
+    with pytest.raises(Refused, match=r"/a \(id aa\) is still present"):
         replace_disk(node, node / "a")
     assert ledger.read() is None
     replace_disk(node, node / "b", as_json=True)
-    said = capsys.readouterr().out
-    assert msgspec.json.decode(said)["disk"] == f"{node}/b"
-    offers.check_answers("cfs node replace-disk", said)
+    message = capsys.readouterr().out
+    assert msgspec.json.decode(message)["disk"] == f"{node}/b"
+    offers.check_answers("cfs node replace-disk", message)
     kept = [(Path(d.path).name, d.disk_id, d.given_up) for d in ledger.read() or ()]
     assert kept == [("a", "aa", False), ("b", "", True)]

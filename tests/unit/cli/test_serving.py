@@ -1,4 +1,4 @@
-"""A signal ends a mount, never the storing of what was written to it."""
+"""A signal ends a mount, but does not interrupt the write-back of its dirty data."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ trio.run(serve_to_the_end, serve, lambda: None, lambda: print("given up", flush=
 
 
 @pytest.mark.parametrize("when", ["starting", "serving"])
-def test_signals_are_put_off_until_everything_is_stored(when):
+def test_signals_are_deferred_until_everything_is_stored(when):
     process = subprocess.Popen(
         [sys.executable, "-c", DAEMON, when], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         text=True,
@@ -46,7 +46,7 @@ def test_signals_are_put_off_until_everything_is_stored(when):
         process.wait()
 
 
-def test_who_interrupts_twice_more_gives_up():
+def test_repeated_ctrl_c_aborts_the_write_back():
     process = subprocess.Popen(
         [sys.executable, "-c", DAEMON, "serving"], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True,

@@ -1,4 +1,4 @@
-"""`cfs status` on terminals of several widths: columns may go, never a name, a figure or a unit."""
+"""`cfs status` drops columns on narrow terminals, but never truncates a value."""
 
 from __future__ import annotations
 
@@ -56,16 +56,16 @@ def status(*names: str, down: frozenset[int] = frozenset(), warning: str = "") -
     )  # fmt: skip
 
 
-def printed(found: Status, width: int) -> list[str]:
+def printed(cluster: Status, width: int) -> list[str]:
     out = io.StringIO()
     rows_max = ROWS_MAX if width < UNBOUNDED else UNBOUNDED
-    Console(file=out, width=width).print(Overview(found, rows_max=rows_max))
+    Console(file=out, width=width).print(Overview(cluster, rows_max=rows_max))
     return out.getvalue().splitlines()
 
 
 @pytest.mark.parametrize("width", [60, 80, 100, 132, 200, UNBOUNDED])
 @pytest.mark.parametrize("name", ["s1", LONG, "名前" * 12, MARKUP])
-def test_nothing_is_cut(width: int, name: str) -> None:
+def test_no_value_is_truncated(width: int, name: str) -> None:
     lines = printed(status(name, "s2", warning="a disk is full"), width)
     text = "\n".join(lines)
     flat = " ".join(text.split())
@@ -79,29 +79,29 @@ def test_nothing_is_cut(width: int, name: str) -> None:
     assert not re.search(r"1\.2(?! TiB)|(56|9)\.0(?! MiB)", text)
 
 
-def columns(found: Status, width: int) -> list[str]:
-    return next(line for line in printed(found, width) if line.startswith(" node ")).split()
+def columns(cluster: Status, width: int) -> list[str]:
+    return next(line for line in printed(cluster, width) if line.startswith(" node ")).split()
 
 
 def test_a_wide_terminal_shows_all_columns_and_a_narrow_one_the_needed() -> None:
-    found = status("s1", "s2")
+    cluster = status("s1", "s2")
     every = ["node", "domain", "role", "state", "address", "free", "stored", "memory"]
-    assert columns(found, 200) == every
-    assert columns(found, 40) == ["node", "role", "state", "free"]
+    assert columns(cluster, 200) == every
+    assert columns(cluster, 40) == ["node", "role", "state", "free"]
 
 
 def test_of_many_nodes_a_terminal_shows_those_that_need_attention() -> None:
     names = [f"storage{n}" for n in range(300)]
-    found = status(*names, down=frozenset({7, 250}))
+    cluster = status(*names, down=frozenset({7, 250}))
     started = time.process_time()
-    lines = printed(found, 80)
+    lines = printed(cluster, 80)
     assert time.process_time() - started < 1
     text = "\n".join(lines)
     assert len(lines) < ROWS_MAX
     assert "storage7 " in text
     assert "storage250 " in text
     assert "and 298 more nodes (298 storage in)" in text
-    everything = "\n".join(printed(found, UNBOUNDED))
+    everything = "\n".join(printed(cluster, UNBOUNDED))
     assert all(f" {name} " in everything for name in names)
 
 
@@ -113,27 +113,27 @@ def test_without_a_terminal_every_node_and_problem_has_one_line(
     assert f"! {PROBLEM}" in lines
 
 
-def test_programs_read_what_survives_and_an_older_leader_does_not_know_it() -> None:
-    found = status("s1")
-    assert as_plain(found)["survives"] == {"storage_nodes": 1, "metadata_nodes": 0}
-    older = msgspec.structs.replace(found, survives=None, meta_survives=None)
+def test_json_has_the_survivable_losses_or_null_from_an_older_leader() -> None:
+    cluster = status("s1")
+    assert as_plain(cluster)["survives"] == {"storage_nodes": 1, "metadata_nodes": 0}
+    older = msgspec.structs.replace(cluster, survives=None, meta_survives=None)
     assert as_plain(older)["survives"] == {"storage_nodes": None, "metadata_nodes": None}
     assert not any("can lose" in line for line in printed(older, 80))
 
 
 @pytest.mark.parametrize("leader_says_so", [True, False])
-def test_versions_that_differ_are_named_once_whoever_leads(leader_says_so):
-    found = status("a", "b", "c")
+def test_mixed_versions_are_reported_once_with_any_leader(leader_says_so):
+    cluster = status("a", "b", "c")
     beats = [
         msgspec.structs.replace(n.heartbeat, version=v)
-        for n, v in zip(found.nodes, "221", strict=True)
+        for n, v in zip(cluster.nodes, "221", strict=True)
     ]
     nodes = tuple(
-        msgspec.structs.replace(n, heartbeat=b) for n, b in zip(found.nodes, beats, strict=True)
+        msgspec.structs.replace(n, heartbeat=b) for n, b in zip(cluster.nodes, beats, strict=True)
     )
-    said = conditions.versions(nodes)
-    problems = (PROBLEM, *said) if leader_says_so else (PROBLEM,)
-    mixed = msgspec.structs.replace(found, nodes=nodes, problems=problems)
-    assert completed(mixed).problems == (PROBLEM, *said)
-    assert "version 2, but 1 on c" in said[0]
-    assert completed(found) == found
+    warnings = conditions.versions(nodes)
+    problems = (PROBLEM, *warnings) if leader_says_so else (PROBLEM,)
+    mixed = msgspec.structs.replace(cluster, nodes=nodes, problems=problems)
+    assert completed(mixed).problems == (PROBLEM, *warnings)
+    assert "version 2, but 1 on c" in warnings[0]
+    assert completed(cluster) == cluster

@@ -1,4 +1,4 @@
-"""What the guide has a system start is what is installed."""
+"""`cfs install-system-files` installs the files that the installation guide relies on."""
 
 import os
 import shutil
@@ -19,7 +19,7 @@ TOP = Path(__file__).parents[3]
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """`cfs install-system-files` below `root`, by a program that only completes words."""
+    """Run `cfs install-system-files` below a temporary root, with a stub `cfs` program."""
     program = tmp_path / "bin/cfs"
     program.parent.mkdir()
     program.write_text('#!/bin/sh\necho "$_CFS_COMPLETE"\n')
@@ -34,15 +34,15 @@ def install(tmp_path, monkeypatch):
     return run
 
 
-def there(root):
+def files_below(root):
     return {p.relative_to(root) for p in root.rglob("*") if p.is_symlink() or p.is_file()}
 
 
-def test_what_is_installed_is_listed_replaced_and_taken_away(install, tmp_path):
+def test_installed_files_are_listed_replaced_and_removed(install, tmp_path):
     root = tmp_path / "root"
     assert install().exit_code == 0
     listed = set(system_files.installed(root))
-    assert there(root) == {*listed, INSTALLED}
+    assert files_below(root) == {*listed, INSTALLED}
     assert {PROGRAM, HELPERS / "mount.cfs", PREFIX / "share/man/man1/cfs.1"} <= listed
     assert (root / PROGRAM).resolve() == tmp_path / "bin/cfs"
     assert os.access(root / HELPERS / "umount.cfs", os.X_OK)
@@ -54,18 +54,18 @@ def test_what_is_installed_is_listed_replaced_and_taken_away(install, tmp_path):
     with (root / INSTALLED).open("a") as file:
         file.write(f"{gone}\n")
     offers.check_answers("cfs install-system-files", install("--json").stdout)
-    assert there(root) == {*listed, INSTALLED}
+    assert files_below(root) == {*listed, INSTALLED}
     assert (root / HELPERS / "mount.cfs").read_bytes() == (TOP / "packaging/mount.cfs").read_bytes()
     assert install("--remove", "--json").exit_code == 0
-    assert there(root) == set()
+    assert files_below(root) == set()
 
 
-def test_anothers_program_stays(install, tmp_path):
+def test_an_unrelated_program_is_not_overwritten(install, tmp_path):
     other = tmp_path / "root" / PROGRAM
     other.parent.mkdir(parents=True)
     other.write_text("another's")
-    assert "not of this installation" in str(install().exception)
-    assert there(tmp_path / "root") == {PROGRAM}
+    assert "not part of this installation" in str(install().exception)
+    assert files_below(tmp_path / "root") == {PROGRAM}
 
 
 def test_units_start_the_program_that_is_installed():
@@ -87,7 +87,7 @@ def test_the_package_carries_every_file():
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 @pytest.mark.parametrize("role", ["meta", "storage", "gateway"])
-def test_nodes_have_no_power_that_they_do_not_need(role):
+def test_the_units_pass_the_systemd_security_analysis(role):
     unit = SOURCES / f"packaging/systemd/cfs-{role}.service"
     words = ["systemd-analyze", "security", "--offline=true", "--threshold=25", str(unit.resolve())]
     subprocess.run(words, check=True, capture_output=True)

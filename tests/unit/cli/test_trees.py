@@ -1,4 +1,4 @@
-"""Two trees side by side: each difference is told, and the way to them is gone once."""
+"""The tree comparison reports every difference, and looks up each root only once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from cfs.cli.trees import Change, differences
 
 
-def test_differences_are_told_and_the_tops_are_looked_up_once(
+def test_differences_are_reported_and_the_roots_are_looked_up_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for top in ("old", "new"):

@@ -1,4 +1,4 @@
-"""`cfs umount` tells a mount that is asked something at this moment from one that is in use."""
+"""`cfs umount` distinguishes a briefly busy mount from one that is in use."""
 
 import errno
 import os
@@ -11,7 +11,7 @@ from cfs.core.errors import Refused
 
 
 def busy(monkeypatch: pytest.MonkeyPatch, times: float) -> list[str]:
-    """Have a mount be busy so often; give the list of attempts."""
+    """Make the first `times` unmount attempts fail with EBUSY; return the list of attempts."""
     tried: list[str] = []
 
     def detach(point: str, *, lazily: bool) -> None:

@@ -1,4 +1,4 @@
-"""A question that nobody can answer ends in seconds; one that somebody may answer is waited for."""
+"""A call fails within seconds without a quorum, but waits while a reply is possible."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from cfs.core.errors import DeadlineExceeded, Unavailable
 WAIT_S = 20.0
 
 
-def ask(away: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float = 99.0,
+def ask(offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float = 99.0,
         **detail: Any) -> tuple[Any, float]:  # fmt: skip
-    """Ask a cluster some of whose metadata nodes are out of reach; give answer and seconds."""
+    """Call a cluster with some metadata nodes offline; return the result and elapsed time."""
 
     async def leader(_method: str, _request: Any, *, timeout_s: float) -> str:
         with trio.move_on_after(timeout_s):
@@ -27,7 +27,7 @@ def ask(away: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float 
         raise DeadlineExceeded("no root leader answered in time")
 
     async def call(node: int, *_words: Any, timeout_s: float) -> None:
-        if node in away:
+        if node in offline:
             await trio.sleep(timeout_s)
             raise Unavailable(f"host{node}: no way there", **detail)
 
@@ -42,36 +42,36 @@ def ask(away: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float 
 
     async def main() -> tuple[Any, float]:
         try:
-            said = await unanswered.ask(process, "root.status", None, timeout_s=WAIT_S)
+            result = await unanswered.ask(process, "root.status", None, timeout_s=WAIT_S)
         except DeadlineExceeded as error:
-            said = str(error)
-        return said, trio.current_time()
+            result = str(error)
+        return result, trio.current_time()
 
     clock = trio.testing.MockClock(autojump_threshold=0)
     began = clock.current_time()
-    said, ended = trio.run(main, clock=clock)
-    return said, ended - began
+    result, ended = trio.run(main, clock=clock)
+    return result, ended - began
 
 
 @pytest.mark.parametrize(
-    ("away", "words"),
+    ("offline", "words"),
     [
-        ({1, 2, 3}, ("no metadata node can be reached: m", "or this machine is cut off")),
+        ({1, 2, 3}, ("no metadata node can be reached: m", "or check this machine's network")),
         ({2, 3}, ("2 of 3 metadata nodes cannot be reached: m", "a majority must run")),
     ],
 )
-def test_who_is_out_of_reach_is_named_within_seconds(away: set[int], words: tuple[str]) -> None:
-    said, took_s = ask(away)
+def test_unreachable_nodes_are_named_within_seconds(offline: set[int], words: tuple[str]) -> None:
+    result, took_s = ask(offline)
     assert took_s < 6
-    assert all(word in said for word in words)
+    assert all(word in result for word in words)
 
 
-def test_a_refused_identity_is_not_told_to_start_nodes() -> None:
-    said, _ = ask({1}, voters=(1,), refused=True)
-    assert "compare the clocks" in said
-    assert "start them" not in said
+def test_a_rejected_identity_is_not_advised_to_start_nodes() -> None:
+    result, _ = ask({1}, voters=(1,), refused=True)
+    assert "compare the clocks" in result
+    assert "start them" not in result
 
 
-def test_an_answer_that_can_come_is_waited_for() -> None:
+def test_a_slow_reply_is_awaited_while_a_quorum_is_reachable() -> None:
     assert ask({2}, answer_s=12.0) == ("status", 12.0)
     assert ask(set()) == ("no root leader answered in time", WAIT_S)

@@ -10,20 +10,26 @@ from cfs.cli.commands import upgrade
 from cfs.core.api import admin
 
 
-def standing(level: int, *away: str) -> admin.Standing:
+def upgrade_state(level: int, *away: str) -> admin.Standing:
     return admin.Standing(level=level, newest=3, older=(), away=away, mounts=(), behind=())
 
 
 def test_a_node_that_is_starting_is_waited_for() -> None:
-    answers = [standing(1, "a-disk"), standing(1, "a-disk"), standing(1), standing(3), standing(3)]
+    answers = [
+        upgrade_state(1, "a-disk"),
+        upgrade_state(1, "a-disk"),
+        upgrade_state(1),
+        upgrade_state(3),
+        upgrade_state(3),
+    ]
     ask = mock.Mock(side_effect=answers)
     with mock.patch.object(upgrade, "ask_admin", ask), mock.patch.object(waiting, "PAUSE_S", 0):
         assert upgrade.raise_level(Path("admin")).level == 3
     assert ask.call_args_list[3].args[1] == admin.UpgradeFinish()
 
 
-def test_one_that_stays_away_is_left_to_the_cluster_to_refuse() -> None:
-    ask = mock.Mock(return_value=standing(1, "a-disk"))
+def test_the_cluster_decides_about_a_node_that_stays_offline() -> None:
+    ask = mock.Mock(return_value=upgrade_state(1, "a-disk"))
     with mock.patch.multiple(upgrade, ask_admin=ask, STARTING_S=0):
         upgrade.raise_level(Path("admin"))
     assert ask.call_args_list[1].args[1] == admin.UpgradeFinish()

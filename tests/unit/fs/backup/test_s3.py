@@ -1,4 +1,4 @@
-"""A bucket is where it was said to be, whatever the environment names. Servers on loopback."""
+"""The S3 backup store ignores `AWS_` environment variables; tested on loopback."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ CHANGES = {"authorization", "x-amz-date", "host"}
 
 
 class Service:
-    """Notes what it is asked, and says yes."""
+    """An HTTP server that records and accepts every PUT."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, str, dict[str, str]]] = []
-        noted = self.asked
+        self.requests: list[tuple[str, str, dict[str, str]]] = []
+        recorded = self.requests
 
         class Handler(BaseHTTPRequestHandler):
             def do_PUT(self) -> None:
                 self.rfile.read(int(self.headers.get("content-length", 0)))
                 headers = {name.lower(): value for name, value in self.headers.items()}
-                noted.append((self.command, self.path, headers))
+                recorded.append((self.command, self.path, headers))
                 self.send_response(200)
                 self.send_header("ETag", '"x"')
                 self.send_header("Content-Length", "0")
@@ -60,21 +60,21 @@ def services(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Service, Service
 
 
 def put(service: Service) -> tuple[str, str, dict[str, str]]:
-    """Put something; give what the service was asked, without what changes each time."""
+    """Store an object, and return the recorded request without its variable headers."""
     account = Account(endpoint=service.address, key_id="someone", secret="whispered")
     Bucket("bucket", "part", account).put("master.key", b"secret")
-    method, path, headers = service.asked.pop()
-    assert not service.asked
+    method, path, headers = service.requests.pop()
+    assert not service.requests
     assert "Credential=someone/" in headers[SIGNED]
     return method, path, {n: v for n, v in headers.items() if n not in CHANGES}
 
 
-def test_what_the_environment_names_counts_for_nothing(
+def test_aws_environment_variables_are_ignored(
     services: tuple[Service, Service], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     named, other = services
     plain = put(named)
-    around = {
+    variables = {
         "AWS_ENDPOINT_URL_S3": other.address,
         "AWS_ENDPOINT_URL": other.address,
         "AWS_ENDPOINT": other.address,
@@ -89,18 +89,18 @@ def test_what_the_environment_names_counts_for_nothing(
         "AWS_DEFAULT_REGION": "eu-north-9",
         "AWS_BUCKET": "others",
     }
-    for name, value in around.items():
+    for name, value in variables.items():
         with monkeypatch.context() as only:
             only.setenv(name, value)
             assert put(named) == plain, name
             assert os.environ[name] == value
-    for name, value in around.items():
+    for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert put(named) == plain
-    assert other.asked == []
+    assert other.requests == []
 
 
-def test_a_proxy_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_proxy_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     account = Account(endpoint="http://127.0.0.1:9", key_id="someone", secret="whispered")
     for name in list(os.environ):
         if name.lower().endswith("_proxy"):
@@ -113,6 +113,6 @@ def test_a_proxy_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(("key_id", "secret"), [("", "whispered"), ("someone", "")])
-def test_without_credentials_none_are_looked_for(key_id: str, secret: str) -> None:
+def test_empty_credentials_are_refused(key_id: str, secret: str) -> None:
     with pytest.raises(Refused, match="credentials are empty"):
         Bucket("bucket", "", Account(endpoint="http://127.0.0.1:9", key_id=key_id, secret=secret))

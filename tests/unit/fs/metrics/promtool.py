@@ -1,4 +1,4 @@
-"""Runs Prometheus's own judge of metrics and rules."""
+"""Runs promtool, Prometheus's checker for metrics and rules."""
 
 import shutil
 import subprocess
@@ -11,7 +11,7 @@ FOUND = shutil.which("promtool") or shutil.which("promtool", path=TOP / ".venv/b
 
 
 def promtool(*words, text=None):
-    """Give all that it says; it must be content."""
+    """Run promtool, assert that it succeeds, and return its output."""
     if FOUND is None:
         pytest.skip("needs promtool: packaging/packages.sh test")
     done = subprocess.run(

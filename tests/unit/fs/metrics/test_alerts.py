@@ -26,15 +26,15 @@ SERIES = {
     "CfsNodeDown": 'cfs_cluster_node{job="cfs", name="s1", role="storage", state="down"} 1+0',
     "CfsReadsRefused": 'cfs_storage_refused_reads_total{job="cfs", instance="a"} 7+1',
 }
-"""What those alerts fire at that are not made of `cfs_cluster_problems`."""
+"""Input series that trigger the alerts which are not based on `cfs_cluster_problems`."""
 
 
-def test_the_committed_files_are_made_of_the_tables():
+def test_the_generated_files_are_up_to_date():
     assert RULES.read_text() == alerts.text(), "run 'make man'"
     assert (TOP / "docs/metrics.md").read_text() == manual.page(), "run 'make man'"
 
 
-def test_every_kind_is_found_by_something_and_has_an_alert():
+def test_every_problem_kind_is_detected_and_has_an_alert():
     sources = [p.read_text() for p in (TOP / "cfs/fs/root").rglob("*.py") if p.stem != "kinds"]
     used = {name for text in sources for name in re.findall(r"\bkinds\.([A-Z_]+)", text)}
     assert {name for name in vars(kinds) if getattr(kinds, name) in KINDS} == used - {"KINDS"}
@@ -42,19 +42,19 @@ def test_every_kind_is_found_by_something_and_has_an_alert():
 
 
 def test_rules_name_metrics_that_exist():
-    there = {metric.name for metric in TABLE} | {"up"}
+    names = {metric.name for metric in TABLE} | {"up"}
     for rule in rules():
-        assert set(re.findall(r"\b(cfs_\w+|up)\b", rule.expression)) <= there, rule.name
+        assert set(re.findall(r"\b(cfs_\w+|up)\b", rule.expression)) <= names, rule.name
 
 
 @pytest.fixture
 def story(tmp_path) -> Path:
-    """Every problem there is lasts for a day and more."""
+    """Write a promtool test in which every problem lasts for more than a day."""
     series, expected = [], []
     for rule in rules():
-        found = re.search(r'kind="(\w+)"', rule.expression)
+        kind = re.search(r'kind="(\w+)"', rule.expression)
         shown = SERIES.get(rule.name) or (
-            f'cfs_cluster_problems{{job="cfs", instance="m1", kind="{found[1]}"}} 1+0'
+            f'cfs_cluster_problems{{job="cfs", instance="m1", kind="{kind[1]}"}} 1+0'
         )
         name, values = shown.rsplit(" ", 1)
         series.append({"series": name, "values": f"{values}x{LASTS_S // MINUTE_S}"})
@@ -65,8 +65,8 @@ def story(tmp_path) -> Path:
         })  # fmt: skip
     path = tmp_path / "story.yml"  # JSON is YAML
     test = {"interval": "1m", "input_series": series, "promql_expr_test": expected}
-    told = {"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]}
-    path.write_text(json.dumps(told))
+    document = {"rule_files": [str(RULES)], "evaluation_interval": "1h", "tests": [test]}
+    path.write_text(json.dumps(document))
     return path
 
 
@@ -76,7 +76,7 @@ def test_every_alert_fires_at_its_problem(story):
 
 
 def test_alerts_keep_their_state_while_no_node_leads(tmp_path):
-    """Node a leads for 20 minutes, then nobody for 3, then b, which sees all well at minute 30."""
+    """Node a leads for 20 minutes; after a 3-minute gap b leads, healthy from minute 30."""
     down = 'cfs_cluster_node{{job="cfs", instance="{}", name="s1", role="storage", state="{}"}}'
     bare = 'cfs_cluster_problems{{job="cfs", instance="{}", kind="data_bare"}}'
     lag = 'cfs_site_lag_seconds{{job="cfs", instance="{}"}}'
@@ -104,7 +104,7 @@ def test_alerts_keep_their_state_while_no_node_leads(tmp_path):
     assert "SUCCESS" in promtool("test", "rules", path)
 
 
-@pytest.mark.parametrize(("seconds", "said"), [(30, "30s"), (90, "90s"), (300, "5m"),
+@pytest.mark.parametrize(("seconds", "expected"), [(30, "30s"), (90, "90s"), (300, "5m"),
                                                (3600, "1h"), (172_800, "2d")])  # fmt: skip
-def test_times_are_written_short(seconds, said):
-    assert span(seconds) == said
+def test_durations_use_the_largest_exact_unit(seconds, expected):
+    assert span(seconds) == expected

@@ -1,4 +1,4 @@
-"""What `/metrics` answers is what Prometheus reads, stays short, and costs little."""
+"""The `/metrics` page is valid for Prometheus, bounded in size and cheap to produce."""
 
 import re
 import time
@@ -19,7 +19,7 @@ from tests.unit.fs.metrics.promtool import promtool
 NODES = 200
 COST_S = 0.005
 TRIES = 1000
-"""A shared processor is slow for spells: 70 scrapes in a row took twice their time."""
+"""Maximum scrapes to time; on a shared CPU, 70 in a row have taken twice as long."""
 
 
 def status():
@@ -30,18 +30,18 @@ def status():
         )
         for n in range(NODES)
     )  # fmt: skip
-    known = ClusterMap(
+    cluster_map = ClusterMap(
         epoch=1, cluster_id=b"", name="c", site=0, shard_count=8, profile=Profile(2, 1),
         key_version=1, nodes=(), groups=(), placement=(),
     )  # fmt: skip
     return Status(
-        map=known, leader=1, nodes=nodes, logical_bytes=3, inodes=2, inline_bytes=0,
+        map=cluster_map, leader=1, nodes=nodes, logical_bytes=3, inodes=2, inline_bytes=0,
         health="degraded", survives=1, meta_survives=0,
     )  # fmt: skip
 
 
 def leaders_page():
-    """What the leader of a large cluster shows that was asked for everything."""
+    """Return the metrics page of a large cluster's leader that has served every RPC method."""
     page, usage = Page(), Usage()
     for method in METHODS:
         usage.answered[method.name] = Histogram()
@@ -74,7 +74,7 @@ def test_prometheus_reads_every_metric():
     assert promtool("check", "metrics", text=text) == ""
 
 
-def test_a_histogram_counts_all_that_is_no_longer():
+def test_histogram_buckets_are_cumulative():
     page, took = Page(), Histogram()
     for seconds in (0.0001, 0.0005, 0.02, 100):
         took.observe(seconds)
@@ -85,7 +85,7 @@ def test_a_histogram_counts_all_that_is_no_longer():
     assert 'cfs_mount_operation_seconds_count{operation="read"} 4\n' in page.text()
 
 
-def test_labels_stay_few_whatever_happens():
+def test_label_cardinality_is_bounded():
     text = leaders_page().text()
     assert text.count("cfs_network_events_total{") == EVENTS_MAX
     assert text.count('cfs_cluster_node{name="node') == NODES
