@@ -1,4 +1,4 @@
-"""The interface of a backup store. Its calls block, so run them in threads."""
+"""Interfaces for backup stores and progress. Store calls block, so run them in threads."""
 
 from __future__ import annotations
 
@@ -32,6 +32,17 @@ class Objects(Protocol):
 
     def names(self, folder: str) -> list[str]:
         """Return the sorted names of the objects in a folder."""
+        ...
+
+
+class Progress(Protocol):
+    """Receives the progress of a backup or restore."""
+
+    done: int
+    """The number of records processed so far."""
+
+    def advance(self, count: int, message: str = "") -> None:
+        """Add `count` processed records; a negative count takes back work that is retried."""
         ...
 
 

@@ -14,10 +14,10 @@ import zstandard
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cfs.cli.commands.backup import UNPACKED_BYTES_MAX, read_manifest, read_records, root_state
 from cfs.core.errors import Corrupt, Malformed
 from cfs.core.levels import Newer
 from cfs.fs.backup.directory import Directory
+from cfs.fs.backup.format import UNPACKED_BYTES_MAX, read_manifest, read_records, root_state
 from cfs.fs.meta.state.snapshot import piece_of
 from tests.unit.damage import json_values, seeded, spliced
 

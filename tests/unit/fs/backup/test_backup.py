@@ -16,11 +16,12 @@ import pytest
 import trio
 import trio.testing
 
-from cfs.cli.commands.backup import Backup, read_manifest, read_records
 from cfs.cli.output.meter import Meter
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.raft.message import Config
 from cfs.fs.backup.directory import Directory
+from cfs.fs.backup.format import read_manifest, read_records
+from cfs.fs.backup.writer import Backup
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.meta.state import exporter
