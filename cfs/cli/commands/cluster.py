@@ -9,10 +9,12 @@ from typing import Annotated
 import typer
 
 from cfs.cli import authority, units
+from cfs.cli.ask import ask_root
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, report
 from cfs.cli.output.screen import one_line, typed
+from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import address
@@ -130,7 +132,10 @@ def followed(directory: Path, name: str, invitation: Path) -> Followed:
     from cfs.fs.node import site_link  # noqa: PLC0415
 
     NodeDirectory(directory).require_empty()
-    return site_link.enter(read_token("", invitation), directory / site_link.DIRECTORY, name)
+    site_dir = directory / site_link.DIRECTORY
+    link = site_link.enrol(read_token("", invitation), site_dir, name)
+    keys = ask_root(site_dir, "root.keys", GetVolumeKeys())
+    return site_link.inherited(site_dir, name, link, keys)
 
 
 def make(

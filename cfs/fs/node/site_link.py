@@ -17,10 +17,9 @@ from typing import Any
 import msgspec
 import trio
 
-from cfs.cli.ask import ask_root
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
-from cfs.core.api.root import GetVolumeKeys
+from cfs.core.api.root import GetVolumeKeysReply
 from cfs.core.errors import (
     CfsError,
     Malformed,
@@ -68,10 +67,10 @@ def enrol(token: str, directory: Path, name: str) -> dict[str, bytes]:
     return files_of(directory)
 
 
-def enter(token: str, directory: Path, name: str) -> Followed:
-    """Enrol a future secondary with the primary, and return the parameters that it inherits."""
-    link = enrol(token, directory, name)
-    keys = ask_root(directory, "root.keys", GetVolumeKeys())
+def inherited(
+    directory: Path, name: str, link: dict[str, bytes], keys: GetVolumeKeysReply
+) -> Followed:
+    """Return the parameters that a newly enrolled secondary inherits from the primary."""
     peer_map = NodeDirectory(directory).load_map()
     assert peer_map is not None
     if peer_map.name == name:
