@@ -1,11 +1,12 @@
-"""What one member may take of a server: the table of bounds, and where they are kept.
+"""Per-member resource and rate limits of an RPC server.
 
-An *account* is a member's: whoever shows certificates of its role and name, over all connections.
-A member that asks for more is refused what is too much, and nobody else notices. Metadata nodes are
-the cluster: of them only connections, requests and bytes are counted.
+An *account* covers all connections whose certificates have the same role and name. Requests above a
+limit are refused without affecting other members. Metadata nodes are trusted, so only their
+connections, requests and bytes are limited.
 
-`BOUNDS` holds for every member. `RATES` are for what leaves a record behind for good. How long a
-list in a message may be, `check_lists` says: a handler goes through one without a pause.
+`BOUNDS` applies to every member. `RATES` limits the methods that leave a permanent record.
+`check_lists` limits the length of lists in a message, because a handler processes a list without
+yielding.
 """
 
 from __future__ import annotations
@@ -24,47 +25,57 @@ from cfs.net.calls import CALLS_BYTES_MAX
 
 
 class Bounds(NamedTuple):
-    """What one member may have at a time."""
+    """Limits on the resources that one member may use concurrently."""
 
     connections: int = 128
-    """A process has two to a node, a command one for a moment: so many commands side by side. Each
-    takes 140 KB."""
-    requests: int = 4096
-    """That wait for their answer: a client's blocking locks and recalls are the most there can be.
+    """Open connections, at 140 KB each.
+
+    A daemon has two per node and a command briefly has one, so this limits concurrent commands.
     """
+    requests: int = 4096
+    """Requests in flight. A client's blocking locks and recalls account for most."""
     waiting_bytes: int = 2 * CALLS_BYTES_MAX
-    """Of those requests, messages and payloads: a correct process stops at half of it on each of
-    its two connections."""
+    """Message and payload bytes of the requests in flight.
+
+    A correct process stops at half of this on each of its two connections.
+    """
     sessions: int = 256
-    """Open with one shard's leader: a mount or a program has one, and for a minute after it was
-    killed."""
+    """Open sessions per shard leader.
+
+    Each mount or program has one, which lingers for a minute after the process is killed.
+    """
 
 
 class Rate(NamedTuple):
-    """How often something may be asked: `burst` times at once, then so many an hour."""
+    """A rate limit: `burst` calls at once, then `per_hour` calls an hour."""
 
     burst: int
-    an_hour: int
+    per_hour: int
 
 
 BOUNDS = Bounds()
 RATES = {
-    "root.renew": Rate(burst=16, an_hour=60),
-    "root.session": Rate(burst=1024, an_hour=60_000),
+    "root.renew": Rate(burst=16, per_hour=60),
+    "root.session": Rate(burst=1024, per_hour=60_000),
 }
-"""A certificate is renewed once in two weeks, and when the authority changes or a node is started
-that cannot write its directory. A session is taken by every mount, and every command that opens
-files."""
+"""Rate limits by RPC method.
+
+A certificate is renewed every two weeks, when the CA changes, and when a node starts that cannot
+write its directory. Every mount, and every command that opens files, takes a session.
+"""
 LIST_MAX = 1 << 16
-"""Entries of one list: the leases a client gives back at once are a tenth of it."""
+"""Maximum entries per list: ten times the leases that a client releases at once."""
 LONG_LISTS = {"OpenSession": 1 << 18}
-"""By message. A new leader is told of every inode that a client caches or has open."""
+"""Higher list limits by message type.
+
+A client reports all its cached and open inodes to a new leader.
+"""
 ACCOUNTS_MAX = 4096
-"""Accounts without a connection that are remembered, for their rates."""
+"""How many accounts without a connection are kept to enforce their rate limits."""
 
 
 class Account:
-    """What one member has of this server now."""
+    """One member's current resource use on this server."""
 
     __slots__ = ("_spent", "bounded", "connections", "requests", "waiting_bytes")
 
@@ -74,7 +85,7 @@ class Account:
         self._spent: dict[str, tuple[float, float]] = {}
 
     def begin(self, size: int) -> bool:
-        """Count a request that waits, of so many bytes; False: it is one too many."""
+        """Count a new request of `size` bytes; return False if it would exceed a limit."""
         fits = (
             self.requests < BOUNDS.requests
             and self.waiting_bytes + size <= BOUNDS.waiting_bytes
@@ -85,19 +96,19 @@ class Account:
         return fits
 
     def end(self, size: int) -> None:
-        """Count one out again."""
+        """Release the resources of a finished request."""
         self.requests -= 1
         self.waiting_bytes -= size
 
     def spend(self, method: str) -> None:
-        """Count a call of a method that has a rate. Raises Unavailable when it comes too soon."""
+        """Count a call of a rate-limited method. Raises Unavailable above the limit."""
         rate = RATES[method]
         now = trio.current_time()
         spent, at = self._spent.get(method, (0.0, now))
-        spent = max(0.0, spent - (now - at) * rate.an_hour / 3600) + 1
+        spent = max(0.0, spent - (now - at) * rate.per_hour / 3600) + 1
         if self.bounded and spent > rate.burst:
-            raise Unavailable(f"{method} was asked too often by this member: {rate.an_hour} times "
-                              "an hour are enough; try again later", reason="crowded")  # fmt: skip
+            raise Unavailable((f"{method} was called too often by this member: the limit is "
+            f"{rate.per_hour} calls an hour; try again later"), reason="crowded")  # fmt: skip
         self._spent[method] = spent, now
 
 
@@ -110,19 +121,21 @@ class Accounts:
     def enter(self, role: str, name: str) -> Account:
         """Count a member's connection. Raises Unavailable when it has too many."""
         account = self._accounts.pop((role, name), None) or Account(role)
-        self._accounts[role, name] = account  # the latest to come is the last to be forgotten
+        self._accounts[role, name] = account  # reinserted for LRU order
         if len(self._accounts) > ACCOUNTS_MAX:
-            self._forget()
+            self._evict_idle()
         if account.connections >= BOUNDS.connections:
             raise Unavailable(
-                f"{role} {name} has {account.connections} connections to this node: end some of "
-                "its processes",
+                (
+                    f"{role} {name} has {account.connections} connections to this node: "
+                    "stop some of its processes"
+                ),
                 reason="crowded",
             )
         account.connections += 1
         return account
 
-    def _forget(self) -> None:
+    def _evict_idle(self) -> None:
         for key, account in self._accounts.items():
             if not account.connections:
                 del self._accounts[key]
@@ -130,30 +143,32 @@ class Accounts:
 
 
 def check_lists(request: Any) -> None:
-    """Raise E2BIG when a list somewhere in a message is longer than any correct member's."""
+    """Raise E2BIG if any list nested in a message exceeds the length limit."""
     longest = LONG_LISTS.get(type(request).__name__, LIST_MAX)
     waiting = [request]
     while waiting:
         value = waiting.pop()
         if isinstance(value, msgspec.Struct):
-            waiting += [getattr(value, name) for name in _with_lists(type(value))]
+            waiting += [getattr(value, name) for name in _list_fields(type(value))]
         elif isinstance(value, (tuple, list, dict)) and value:
             if len(value) > longest:
                 raise FsError(
                     errno.E2BIG,
-                    f"{type(request).__name__} has a list of {len(value)} entries, and {longest} "
-                    "are taken at once",
+                    (
+                        f"{type(request).__name__} has a list of {len(value)} entries; the "
+                        f"limit is {longest}"
+                    ),
                 )
             items = value.values() if isinstance(value, dict) else value
             first = next(iter(items))
             kind: type = type(first)
-            if isinstance(first, (tuple, list, dict)) or _with_lists(kind):
+            if isinstance(first, (tuple, list, dict)) or _list_fields(kind):
                 waiting += items
 
 
 @functools.cache
-def _with_lists(kind: type) -> tuple[str, ...]:
-    """Name the fields of a struct that may hold lists."""
+def _list_fields(kind: type) -> tuple[str, ...]:
+    """Return the names of a struct's fields that may contain lists."""
     if not issubclass(kind, msgspec.Struct):
         return ()
     hints = typing.get_type_hints(kind)

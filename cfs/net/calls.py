@@ -1,4 +1,4 @@
-"""Calls: what this side asked on a connection and still waits for.
+"""The pending outgoing calls of a connection.
 
 Each call ends exactly once: `succeed`, `fail`, `expire`, `forget` (cancelled) or `fail_all`. The
 payload bytes of unanswered calls are bounded; callers wait for credit in order.
@@ -18,20 +18,20 @@ from cfs.core.errors import CfsError
 from cfs.net.ports import Told
 
 CALLS_BYTES_MAX = 64 << 20
-"""Per connection, and what the other side holds for us at most: see `cfs.net.serving`."""
+"""Limit on the payload bytes of pending calls per connection; see `cfs.net.serving`."""
 
 
 class Call(msgspec.Struct, gc=False):
-    """One call: who waits, for which method (number), until when, having sent how much."""
+    """A pending call: its callback, method number, deadline and payload size."""
 
-    told: Told
+    on_reply: Told
     method: int
     deadline: float
     size: int
 
 
 class Calls:
-    """Calls by request id."""
+    """Pending calls by request id."""
 
     def __init__(self) -> None:
         self._calls: dict[int, Call] = {}
@@ -44,7 +44,7 @@ class Calls:
 
     @property
     def busy_since(self) -> float | None:
-        """When the peer began to owe answers without a pause; None: it owes none."""
+        """The time since which calls have been pending continuously, or None if idle."""
         return self._began if self._calls else None
 
     @property
@@ -53,15 +53,15 @@ class Calls:
         return min((call.deadline for call in self._calls.values()), default=math.inf)
 
     def may_send(self, size: int) -> bool:
-        """Tell whether `size` more bytes fit; a single call always may."""
+        """Return whether `size` more bytes fit; a single call is always allowed."""
         return not self._bytes or self._bytes + size <= CALLS_BYTES_MAX
 
     async def wait_credit(self) -> None:
-        """Wait until some call ended."""
+        """Wait until a pending call finishes and frees send credit."""
         await self._credit.park()
 
     def begin(self, request_id: int, call: Call, now: float) -> None:
-        """Enter a call that was sent."""
+        """Register a call that was just sent."""
         if not self._calls:
             self._began = now
         self._calls[request_id] = call
@@ -77,21 +77,21 @@ class Calls:
 
     @staticmethod
     def succeed(call: Call, reply: Any) -> None:
-        """Wake a call that was removed with its answer."""
-        call.told(outcome.Value(reply))
+        """Deliver the reply to a call that is no longer registered."""
+        call.on_reply(outcome.Value(reply))
 
     @staticmethod
     def fail(call: Call, error: CfsError) -> None:
-        """Wake a call that was removed with an error."""
-        call.told(outcome.Error(error))
+        """Deliver an error to a call that is no longer registered."""
+        call.on_reply(outcome.Error(error))
 
     def expire(self, now: float) -> list[tuple[int, Call]]:
-        """Remove and give the calls whose deadline has passed."""
+        """Remove and return the calls whose deadline has passed."""
         late = [i for i, call in self._calls.items() if call.deadline <= now]
         return [(i, call) for i in late if (call := self.forget(i)) is not None]
 
     def fail_all(self, error: Callable[[], CfsError]) -> None:
-        """End every call with an error of its own, and let no one wait for credit."""
+        """Fail every call with its own error object and wake all tasks waiting for credit."""
         calls, self._calls = self._calls, {}
         self._bytes = 0
         for call in calls.values():

@@ -1,17 +1,17 @@
-"""Certificates: who a process is, as its cluster's own authority signed it.
+"""The cluster CA and the certificates that identify processes.
 
 A leaf certificate carries one URI, `cfs://<cluster id, hex>/<role>/<name>`, in its subject
-alternative name; nothing else in it is trusted. Nodes (meta, storage) may serve and call, all other
-roles may only call: their extended key usage says so, and TLS enforces it. Keys are ECDSA P-256:
-a mutual TLS 1.3 handshake takes 0.62 ms of CPU on each side, and as much with Ed25519 (one run, one
+alternative name; nothing else in it is trusted. Nodes (meta, storage) may serve and call, while all
+other roles may only call. TLS enforces this through the extended key usage. Keys are ECDSA P-256: a
+mutual TLS 1.3 handshake takes 0.62 ms of CPU on each side, the same as with Ed25519 (one run, one
 core). Serial numbers are 62 random bits, so that they fit every message.
 
-Rotation: a bundle holds the old and the new authority, the new one issues, and once every leaf was
-renewed the old one leaves the bundle. A leaf is renewed at half of its life.
+During rotation the bundle holds the old and the new CA, and the new CA issues certificates. The old
+CA is removed once every leaf has been renewed. A leaf is renewed at half its lifetime.
 
-A leaf that has ended still proves who its holder was: metadata nodes let it in to be renewed
-(`cfs.net.tls`, `docs/keys.md`). The date from which a certificate is valid means nothing to CFS:
-only a clock that is wrong makes it lie ahead.
+An expired leaf still identifies its holder, so metadata nodes admit it for renewal (`cfs.net.tls`,
+`docs/keys.md`). CFS ignores the start date of a certificate, because only a wrong clock can put it
+in the future.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ from cfs.core.errors import Malformed, Refused
 LEAF_VALID_S = 30 * 86_400
 AUTHORITY_VALID_S = 10 * 365 * 86_400
 SKEW_S = 86_400
-"""A certificate is valid from so long before it was issued: nodes of older versions refuse one that
-begins later than their clock says, and clocks are set to the wrong zone or the wrong day."""
+"""How far a certificate's start date is backdated.
+
+Older releases refuse a certificate that is not yet valid, and clocks are often set to the wrong
+zone or day.
+"""
 NAME_BYTES_MAX = 255
 WEB_NAMES_MAX = 64
 _HOST_NAME = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_.-]{0,250}[A-Za-z0-9])?")
@@ -45,7 +48,7 @@ _SERIAL_BITS = 62
 
 
 class Subject(NamedTuple):
-    """Who a certificate speaks for."""
+    """The identity and validity period in a certificate."""
 
     cluster_id: bytes
     role: str
@@ -60,7 +63,7 @@ class Subject(NamedTuple):
         return (self.not_before_s + self.not_after_s) // 2
 
     def ended(self, now_s: float) -> bool:
-        """Tell whether the certificate's life is over."""
+        """Return whether the certificate has expired."""
         return now_s > self.not_after_s
 
 
@@ -77,9 +80,9 @@ def subject_of(certificate: bytes) -> Subject:
         role, name = parts.path[1:].split("/")
         cluster_id = bytes.fromhex(parts.netloc)
     except (ValueError, x509.ExtensionNotFound) as error:
-        raise Refused(f"the certificate names no member of a cluster: {error}") from None
+        raise Refused(f"the certificate does not identify a cluster member: {error}") from None
     if parts.scheme != "cfs" or not role or not name:
-        raise Refused(f"the certificate names no member of a cluster: {uri}")
+        raise Refused(f"the certificate does not identify a cluster member: {uri}")
     return Subject(
         cluster_id,
         role,
@@ -91,7 +94,7 @@ def subject_of(certificate: bytes) -> Subject:
 
 
 def new_key() -> bytes:
-    """Make a private key; PEM, not encrypted."""
+    """Generate a private key as unencrypted PEM."""
     return _pem_of(ec.generate_private_key(ec.SECP256R1()))
 
 
@@ -102,7 +105,7 @@ def make_request(key: bytes) -> bytes:
 
 
 class Authority:
-    """The cluster's certificate authority: its key, its certificate, and what it trusts beside."""
+    """The cluster CA: its key, its certificate and any other trusted CA certificates."""
 
     def __init__(self, *, key: bytes, certificate: bytes, others: bytes = b"") -> None:
         self.key = key
@@ -114,14 +117,14 @@ class Authority:
 
     @property
     def bundle(self) -> bytes:
-        """Give the certificates that members trust, PEM: this authority's first."""
+        """The trusted CA certificates as PEM, with this CA's first."""
         return self.certificate + self.others
 
     @classmethod
     def create(
         cls, cluster_id: bytes, *, now_s: int, valid_s: int = AUTHORITY_VALID_S
     ) -> Authority:
-        """Make a new authority."""
+        """Create a new self-signed CA."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([
             x509.NameAttribute(NameOID.COMMON_NAME, f"CFS {cluster_id.hex()}"),
@@ -141,18 +144,18 @@ class Authority:
         return cls(key=_pem_of(key), certificate=_pem(certificate))
 
     def rotated(self, *, now_s: int, valid_s: int = AUTHORITY_VALID_S) -> Authority:
-        """Give a new authority that trusts this one too, until `retired`."""
+        """Return a new CA that also trusts this one, until `retired` is called."""
         fresh = Authority.create(self.cluster_id, now_s=now_s, valid_s=valid_s)
         return Authority(key=fresh.key, certificate=fresh.certificate, others=self.certificate)
 
     def retired(self) -> Authority:
-        """Give this authority without the ones before it."""
+        """Return this CA without its predecessors in the bundle."""
         return Authority(key=self.key, certificate=self.certificate)
 
     def issue(
         self, request: bytes, *, role: str, name: str, now_s: int, valid_s: int = LEAF_VALID_S
     ) -> bytes:
-        """Sign a request (DER) for a role and name; gives PEM.
+        """Sign a request (DER) for a role and name, and return the certificate (PEM).
 
         Raises Malformed when the request does not prove possession of its key, or the name is bad.
         """
@@ -165,16 +168,17 @@ class Authority:
         return self._sign(request, _uri(uri), usages, now_s, valid_s)
 
     def issue_web(self, request: bytes, *, names: Sequence[str], now_s: int) -> bytes:
-        """Sign a request (DER) for names or IP addresses that programs reach by https; gives PEM.
+        """Issue an HTTPS certificate (PEM) for host names or IP addresses from a request (DER).
 
-        Its holder is no member: it has no URI. Raises Malformed as `issue` does.
+        The certificate has no URI, so it does not grant cluster membership. Raises Malformed like
+        `issue`.
         """
         if not 0 < len(names) <= WEB_NAMES_MAX:
-            raise Malformed(f"a certificate for https has 1 to {WEB_NAMES_MAX} names")
+            raise Malformed(f"an HTTPS certificate needs 1 to {WEB_NAMES_MAX} names")
         try:
             alternatives = x509.SubjectAlternativeName([_general_name(name) for name in names])
         except ValueError as error:
-            raise Malformed(f"{', '.join(names)}: no names for https: {error}") from None
+            raise Malformed(f"{', '.join(names)}: invalid names for HTTPS: {error}") from None
         usages = [ExtendedKeyUsageOID.SERVER_AUTH]
         return self._sign(request, alternatives, usages, now_s, LEAF_VALID_S)
 
@@ -201,17 +205,17 @@ class Authority:
 
 
 def is_signed_by(certificate: bytes, authorities: Sequence[bytes]) -> bool:
-    """Tell whether one of the authorities (PEM) has signed a certificate (DER)."""
-    shown = x509.load_der_x509_certificate(certificate)
+    """Return whether one of the CAs (PEM) signed a certificate (DER)."""
+    parsed = x509.load_der_x509_certificate(certificate)
     for authority in map(x509.load_pem_x509_certificate, authorities):
         with contextlib.suppress(ValueError, TypeError, InvalidSignature):
-            shown.verify_directly_issued_by(authority)
+            parsed.verify_directly_issued_by(authority)
             return True
     return False
 
 
 def fingerprint(certificate: bytes) -> bytes:
-    """Give the SHA-256 of a PEM certificate's DER."""
+    """Return the SHA-256 of a PEM certificate's DER encoding."""
     return x509.load_pem_x509_certificate(certificate).fingerprint(hashes.SHA256())
 
 
@@ -252,7 +256,7 @@ def _pem(certificate: x509.Certificate) -> bytes:
 
 
 def is_web_name(name: str) -> bool:
-    """Tell whether a certificate for https can have this name, or IP address."""
+    """Return whether a host name or IP address is valid in an HTTPS certificate."""
     try:
         return bool(_general_name(name))
     except ValueError:
@@ -264,7 +268,7 @@ def _general_name(name: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(name))
     except ValueError:
         if not _HOST_NAME.fullmatch(name):
-            raise ValueError(f"{name!r} is no host name") from None
+            raise ValueError(f"{name!r} is not a valid host name") from None
         return x509.DNSName(name.lower())
 
 

@@ -1,4 +1,4 @@
-"""Counters a process can show: how often what happened, by name.
+"""Named event counters of a process.
 
 Names are `noun_reason`, chosen by code, never by a peer, so their number is bounded.
 """
@@ -13,13 +13,13 @@ class Counters:
         self._counts: dict[str, int] = {}
 
     def add(self, name: str, count: int = 1) -> None:
-        """Count `count` more."""
+        """Increase a counter by `count`."""
         self._counts[name] = self._counts.get(name, 0) + count
 
     def get(self, name: str) -> int:
-        """Give a count; 0 when it never happened."""
+        """Return a counter's value, or 0 if it was never increased."""
         return self._counts.get(name, 0)
 
     def snapshot(self) -> dict[str, int]:
-        """Give all counts."""
+        """Return a copy of all counters."""
         return dict(self._counts)

@@ -1,4 +1,4 @@
-"""The frame: what every message looks like on a connection. Owns this format.
+"""The wire format of an RPC frame.
 
 All integers big endian; 40 bytes of header, then `message_bytes` of msgpack, then `payload_bytes`
 of raw bytes that never enter msgpack:
@@ -20,9 +20,9 @@ Kinds: a connection starts with one HELLO from each side. A REQUEST is answered 
 ERROR with its id, or not at all after a CANCEL. An ERROR with request id 0 tells why the
 connection is closed. ONEWAY is not answered. PING is answered by PONG at once.
 
-Bytes are protected by the transport (TLS); the checksum tells a stray stream from a corrupt one,
-and a later version, which keeps the header's length and checksum, from both. Every release says
-HELLO in version 1, so that it can be refused by name.
+Bytes are protected by the transport (TLS); the checksum distinguishes a foreign protocol, a corrupt
+stream and a later version, which keeps the header's length and checksum. Every release sends
+HELLO in version 1, so that a refusal can name the versions involved.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ from cfs.core.errors import Malformed
 from cfs.core.formats import Format
 
 Buffer = bytes | bytearray | memoryview
-"""What may be sent."""
+"""The buffer types that can be sent."""
 Received = bytes | memoryview
-"""What arrives: the receiver's own, never overwritten."""
+"""Received bytes, which belong to the receiver and are never overwritten."""
 
 _FORMAT = Format("a frame", "the connection ends")
 MAGIC = b"CFS" + bytes([_FORMAT.version])
 HEADER_BYTES = 40
 MESSAGE_BYTES_MAX = 8 << 20
-"""A reply of `meta.readdir` or `meta.layout` is bounded well below."""
+"""Limit on the msgpack part; `meta.readdir` and `meta.layout` replies stay far below."""
 PAYLOAD_BYTES_MAX = 16 << 20
-"""A fragment is at most one replicated segment of 4 MiB; snapshots chunk themselves."""
+"""Payload limit. A fragment is at most a 4 MiB segment, and snapshots are chunked."""
 
 _HEADER = struct.Struct(">4sBBHQIIQII")
 _CRC = struct.Struct(">I")
@@ -61,7 +61,7 @@ _DEADLINE_MS_MAX = 0xFFFF_FFFF
 
 
 class Kind(enum.IntEnum):
-    """What a frame is."""
+    """The type of a frame."""
 
     HELLO = 1
     REQUEST = 2
@@ -77,7 +77,7 @@ _KINDS = frozenset(int(kind) for kind in Kind)
 
 
 class Header(NamedTuple):
-    """A header that was checked."""
+    """A validated frame header."""
 
     kind: int
     method: int
@@ -98,7 +98,7 @@ def encode(
     epoch: int = 0,
     deadline_ms: int = 0,
 ) -> bytearray:
-    """Give header and msgpack part as one buffer; the payload follows it on the wire.
+    """Return the header and msgpack part as one buffer; the payload is sent after it.
 
     `message` None leaves the msgpack part out. Raises Malformed when a bound is exceeded.
     """
@@ -108,8 +108,9 @@ def encode(
     message_bytes = len(frame) - HEADER_BYTES
     if message_bytes > MESSAGE_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
         raise Malformed(
-            f"message of {message_bytes} and payload of {payload_bytes} bytes exceed the bounds "
-            f"of a frame ({MESSAGE_BYTES_MAX}, {PAYLOAD_BYTES_MAX}): send less at a time"
+            f"message of {message_bytes} and payload of {payload_bytes} bytes exceed "
+            f"the frame limits ({MESSAGE_BYTES_MAX}, {PAYLOAD_BYTES_MAX}): send less at "
+            "a time"
         )
     _HEADER.pack_into(
         frame, 0, MAGIC, kind, 0, method, request, message_bytes, payload_bytes, epoch,
@@ -121,12 +122,15 @@ def encode(
 
 
 def parse_header(buffer: bytearray | bytes | memoryview, offset: int = 0) -> Header:
-    """Check and read the header at `offset`. Raises Malformed; `detail["reason"]` counts it."""
+    """Validate and parse the header at `offset`.
+
+    Raises Malformed, whose `detail["reason"]` selects the error counter.
+    """
     magic, kind, flags, method, request, message_bytes, payload_bytes, epoch, deadline_ms, crc = (
         _HEADER.unpack_from(buffer, offset)
     )
     if magic[:3] != MAGIC[:3]:
-        raise Malformed("the bytes are no frame of this protocol", reason="magic")
+        raise Malformed("the received bytes are not a CFS frame", reason="magic")
     with memoryview(buffer) as view:
         if crc != crc32c(view[offset : offset + _CRC_AT]):
             raise Malformed("the header's checksum does not match", reason="checksum")
@@ -136,7 +140,7 @@ def parse_header(buffer: bytearray | bytes | memoryview, offset: int = 0) -> Hea
         raise Malformed(f"frame of unknown kind {kind} or flags {flags}", reason="kind")
     if message_bytes > MESSAGE_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
         raise Malformed(
-            f"frame of {message_bytes} + {payload_bytes} bytes exceeds the bounds",
+            f"frame of {message_bytes} + {payload_bytes} bytes exceeds the size limits",
             reason="oversized",
         )
     return Header(kind, method, request, message_bytes, payload_bytes, epoch, deadline_ms)

@@ -1,8 +1,9 @@
-"""A service: which methods this process answers, and by what; the authorisation before decoding.
+"""The RPC dispatch table: the handler and the permitted callers of each method.
 
-A handler is a plain function `(context, request, payload) -> answer`. The answer is the reply,
-`(reply, payload)`, or an awaitable of either: whatever needs no waiting is answered inline in the
-connection's read loop, without a task. A handler raises `CfsError`s; they reach the caller.
+A handler is a plain function `(context, request, payload)` that returns the reply, `(reply,
+payload)`, or an awaitable of either. Results that need no waiting are sent inline from the
+connection's read loop, without a task. A `CfsError` raised by a handler reaches the caller. Callers
+are authorised before their request is decoded.
 """
 
 from __future__ import annotations
@@ -21,14 +22,14 @@ if TYPE_CHECKING:
 
 
 class Context(msgspec.Struct, kw_only=True):
-    """Who asks, what, and until when."""
+    """The caller, method and deadline of an incoming request."""
 
     peer: Peer
     method: str
     deadline: float | None
-    """trio time after which nobody waits for the answer; None: no limit."""
+    """The trio time at which the caller stops waiting, or None for no limit."""
     epoch: int
-    """Of the caller's cluster map."""
+    """The epoch of the caller's cluster map."""
 
 
 Answer = Any
@@ -36,7 +37,7 @@ Handler = Callable[[Context, Any, Any], Answer | Awaitable[Answer]]
 
 
 class Served(msgspec.Struct, frozen=True, kw_only=True):
-    """A row of the table with how it is answered here."""
+    """An RPC method with its permitted callers and its local handler."""
 
     method: Method
     name: str
@@ -45,13 +46,13 @@ class Served(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decoders(dict[int, Callable[[Received], Any]]):
-    """By a method's number; each is made when it is first needed, for short commands need few."""
+    """Decoders by method number, created lazily because short commands need only a few."""
 
     def __init__(self, types: Mapping[int, type]) -> None:
         self._types = types
 
     def __missing__(self, number: int) -> Callable[[Received], Any]:
-        """Make one."""
+        """Create and cache the decoder for a method."""
         decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(self._types[number])
         return self.setdefault(number, decoder.decode)
 
@@ -61,11 +62,11 @@ DECODE_REPLY = Decoders({m.number: m.reply for m in METHODS})
 
 
 class Service:
-    """Everything a connection needs to know of its process.
+    """The handlers and cluster state that a process provides to its connections.
 
-    `epoch` gives the epoch of the map in use, `on_epoch` hears of a newer one with every frame that
-    shows it until `epoch` has caught up, `refused` tells revoked serials; all three are asked for
-    every frame: cheap, and never waiting. `level` gives the cluster's level.
+    `epoch` returns the current map epoch. `on_epoch` is called for every frame with a newer epoch
+    until `epoch` catches up. `refused` returns whether a serial is revoked. All three may run for
+    every frame, so they must be cheap and never block. `level` returns the cluster's feature level.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
-"""The hello: what each side says first, and what two versions agree on.
+"""Version negotiation through the HELLO frame that starts every connection.
 
-The message of a HELLO frame is a msgpack array `[protocol_min, protocol_max, format_min,
-format_max, software, now_ms]`; later fields go last. Both sides take the highest protocol both
-speak; when there is none, or the levels do not overlap (`format_*`), the connection is refused by
-name.
+The message is a msgpack array `[protocol_min, protocol_max, format_min, format_max, software,
+now_ms]`; new fields are appended. Both sides use the highest common protocol. If there is none, or
+the feature levels (`format_*`) do not overlap, the connection is refused with an error that names
+both ranges.
 """
 
 from __future__ import annotations
@@ -33,31 +33,31 @@ SOFTWARE = _software()
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What one side speaks."""
+    """The protocol versions and feature levels that one side supports."""
 
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
     format_min: int = levels.OLDEST
-    """The level of the cluster that this side is in; see `cfs.core.levels`."""
+    """The feature level of the sender's cluster; see `cfs.core.levels`."""
     format_max: int = levels.OLDEST
-    """The highest level that its software runs at."""
+    """The highest feature level that the sender's software supports."""
     software: str = SOFTWARE
     now_ms: int = 0
-    """Wall time here; 0: not told."""
+    """The sender's wall time, or 0 if unknown."""
 
 
 _DECODER = msgspec.msgpack.Decoder(Hello)
 OURS = Hello(format_max=levels.newest())
-"""What a process says that is in no cluster yet."""
+"""The hello of a process that has not joined a cluster."""
 
 
 def ours(*, level: int = levels.OLDEST, now_ms: int = 0) -> Hello:
-    """Say what this side speaks, in a cluster of this level."""
+    """Return this process's hello for a cluster at feature level `level`."""
     return Hello(format_min=level, format_max=levels.newest(), now_ms=now_ms)
 
 
 def decode(message: Buffer) -> Hello:
-    """Read a hello. Raises Malformed."""
+    """Decode a HELLO message. Raises Malformed."""
     try:
         return _DECODER.decode(message)
     except UNREADABLE as error:
@@ -65,7 +65,7 @@ def decode(message: Buffer) -> Hello:
 
 
 def agree(theirs: Hello, ours: Hello = OURS) -> int:
-    """Give the protocol version to speak.
+    """Return the highest protocol version that both sides support.
 
     Raises Refused naming both sides' versions; `levels.Newer` where this side is too old for the
     cluster.

@@ -1,4 +1,4 @@
-"""How long things take: counts by a few upper bounds, and their sum.
+"""Latency histograms with fixed buckets.
 
 The bounds are decades from 0.1 ms to 10 s: enough to tell memory from a disk, a disk from a network
 that stalls. Counting takes less than half a microsecond and may be done in any one thread.
@@ -12,7 +12,7 @@ BOUNDS_S = (0.0001, 0.001, 0.01, 0.1, 1.0, 10.0)
 
 
 class Histogram:
-    """Seconds, counted. `counts` has one more place than there are bounds, for what is longer."""
+    """Bucket counts and the sum of durations. The last bucket has no upper bound."""
 
     __slots__ = ("counts", "sum_s")
 
@@ -21,6 +21,6 @@ class Histogram:
         self.sum_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Count one."""
+        """Record one duration."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds

@@ -1,8 +1,8 @@
-"""An identity: private key, certificate and trusted authorities, in memory and in a directory.
+"""A process identity: private key, certificate and trusted CAs.
 
-On disk: `identity.pem` (key, then certificate) and `ca.pem` (the bundle), both 0600. Each is
-replaced whole: written beside, synced, renamed; the bundle first, so that a crash between the two
-leaves an identity that its bundle still covers.
+On disk these are `identity.pem` (key, then certificate) and `ca.pem` (the bundle), both mode 0600.
+Each is replaced atomically by write, sync and rename. The bundle goes first, so a crash between the
+two leaves an identity that its bundle still covers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MFD_CLOEXEC = 1
 
 
 class Identity(NamedTuple):
-    """All PEM."""
+    """A private key, its certificate and the CA bundle, all as PEM."""
 
     key: bytes
     certificate: bytes
@@ -33,20 +33,20 @@ class Identity(NamedTuple):
 
     @property
     def subject(self) -> Subject:
-        """Who this is."""
+        """The subject of this identity's certificate."""
         return subject_of(self.certificate)
 
     @property
     def authorities(self) -> tuple[bytes, ...]:
-        """The certificates trusted, one by one."""
-        return tuple(_BEGIN + one for one in self.ca_bundle.split(_BEGIN)[1:])
+        """The trusted CA certificates, split from the bundle."""
+        return tuple(_BEGIN + pem for pem in self.ca_bundle.split(_BEGIN)[1:])
 
     def needs_renewal(self, now_s: float) -> bool:
-        """Tell whether half of the certificate's life is over."""
+        """Return whether half of the certificate's lifetime has passed."""
         return now_s >= self.subject.renew_at_s
 
     def save(self, directory: Path) -> None:
-        """Write both files; durable on return."""
+        """Write the identity and CA bundle files; both are durable on return."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         _replace(directory / _BUNDLE, self.ca_bundle)
         _replace(directory / _IDENTITY, self.key + self.certificate)
@@ -54,39 +54,40 @@ class Identity(NamedTuple):
 
     @classmethod
     def load(cls, directory: Path) -> Identity:
-        """Read both files. Raises NotFound naming what is missing, Refused on unsafe modes."""
+        """Load an identity. Raises NotFound for a missing file, Refused for an unsafe mode."""
         try:
             mode = (directory / _IDENTITY).stat().st_mode
             if mode & 0o077:
-                raise Refused(f"{directory / _IDENTITY} is open to others: chmod 600 it")
-            both = (directory / _IDENTITY).read_bytes()
+                raise Refused(f"{directory / _IDENTITY} is accessible to other users: chmod 600 it")
+            content = (directory / _IDENTITY).read_bytes()
             bundle = (directory / _BUNDLE).read_bytes()
         except FileNotFoundError as error:
-            raise NotFound(f"{error.filename} is not there: enrol first") from None
-        at = both.find(_BEGIN)
+            raise NotFound(f"{error.filename} does not exist: enrol first") from None
+        at = content.find(_BEGIN)
         if at <= 0:
             raise Refused(
-                f"{directory / _IDENTITY} holds no key and certificate; restore it, or join anew"
+                f"{directory / _IDENTITY} holds no key and certificate; restore it, or "
+                "rejoin the cluster"
             )
-        return cls(both[:at], both[at:], bundle)
+        return cls(content[:at], content[at:], bundle)
 
     def context(self, *, server: bool) -> ssl.SSLContext:
-        """Give a TLS 1.3 context that shows this identity and demands the peer's."""
+        """Return a TLS 1.3 context that presents this identity and requires the peer's."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # the name rule is the URI in the certificate
+        context.check_hostname = False  # peers are identified by the certificate's URI
         context.verify_mode = ssl.CERT_REQUIRED
-        # `cfs.net.tls` judges the dates: it lets members in that were away, and names the clocks.
+        # `cfs.net.tls` checks the dates, to admit expired members and report clock skew.
         context.verify_flags |= ssl.VerifyFlags(_NO_CHECK_TIME)
         context.load_verify_locations(cadata=self.ca_bundle.decode("ascii"))
         if server:
-            context.num_tickets = 0  # connections are long: tickets would cost and never be used
+            context.num_tickets = 0  # connections are long-lived and never resumed
         show(context, self.key + self.certificate)
         return context
 
 
 def show(context: ssl.SSLContext, pem: bytes) -> None:
-    """Have a context show a certificate; `pem` has its key, too."""
+    """Load a certificate and its key, both in `pem`, into a TLS context."""
     memory = _memory_file()
     try:  # ssl reads keys from files only; this one has no name on any disk
         os.write(memory, pem)
@@ -105,8 +106,8 @@ def _memory_file() -> int:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    fresh = path.with_name(f"{path.name}.{os.getpid()}.new")
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         os.fchmod(descriptor, 0o600)
         view = memoryview(content)
@@ -115,7 +116,7 @@ def _replace(path: Path, content: bytes) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-    fresh.replace(path)
+    temporary.replace(path)
 
 
 def _sync_directory(directory: Path) -> None:

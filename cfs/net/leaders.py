@@ -1,9 +1,8 @@
-"""Finds the node that leads a Raft group, and sends again what may be sent again.
+"""Routes calls to the leader of a Raft group and retries them when that is safe.
 
-Whom to ask comes from what worked last, from the hints of replicas that do not lead, and from the
-group's voters in turn. Sent again is what was refused as `Retryable` and, of methods that the table
-calls idempotent, what a silent node left unanswered; everything else reaches the caller. A request
-sent again is the same value, so a mutation keeps its numbers.
+The target is the last node that responded, then a follower's leader hint, then each voter in turn.
+A call is retried after a `Retryable` error and, if its method is idempotent, after a timeout. Other
+errors reach the caller. A retry sends the same request, so a mutation keeps its sequence numbers.
 """
 
 from __future__ import annotations
@@ -30,19 +29,19 @@ PAUSE_MAX_S = 0.25
 """Back-off between attempts: an election takes about a second."""
 
 Call = Callable[[int, str, Any, float], Awaitable[Any]]
-"""Calls a node: takes its id, method, request and a limit in seconds, gives the reply."""
+"""An RPC function: takes node id, method, request and timeout, and returns the reply."""
 
 
 class Leaders:
-    """Calls to the leaders of groups."""
+    """Calls the leaders of Raft groups and caches which node leads each."""
 
     def __init__(
         self, call: Call, voters: Callable[[int], Sequence[int]], *, attempt_s: float,
         refresh: Callable[[], Awaitable[None]] | None = None,
     ) -> None:  # fmt: skip
-        """`voters` of a group, as this process knows; `refresh` learns anew who they are.
+        """Create a router; `voters` returns a group's known voters and `refresh` reloads them.
 
-        `attempt_s`: what one silent node may cost.
+        `attempt_s` is the timeout for one attempt on one node.
         """
         self._call = call
         self._voters = voters
@@ -50,10 +49,10 @@ class Leaders:
         self._refresh = refresh
         self._turns: dict[int, int] = {}
         self.known: dict[int, int] = {}
-        """By group: the node that answered last."""
+        """The node that last responded as leader, by group."""
 
     def forget(self, group: int, node: int | None) -> None:
-        """Stop believing that `node` leads `group`."""
+        """Drop the cached leader of `group` if it is `node`."""
         if self.known.get(group) == node:
             self.known.pop(group, None)
 
@@ -67,7 +66,8 @@ class Leaders:
         `is_outdated`), SessionUnknown, and everything that is not retryable.
         """
         limit_s = (attempt_s or self._attempt_s) if BY_NAME[method].idempotent else float("inf")
-        why, refused, outdated = "its nodes are not known", False, False  # no error: it has frames
+        # Keep the text, not the exception, whose traceback would keep frames alive.
+        reason, refused, outdated = "its nodes are not known", False, False
         pause_s = 0.0
         node = self.known.get(group)
         while (left_s := deadline - trio.current_time()) > 0:
@@ -81,13 +81,13 @@ class Leaders:
                     self.known[group] = node
                     raise
                 except (Retryable, DeadlineExceeded) as error:
-                    why, refused = str(error), error.is_turned_away
+                    reason, refused = str(error), error.is_turned_away
                     outdated = outdated or error.is_outdated
                     if isinstance(error, DeadlineExceeded) and not BY_NAME[method].idempotent:
                         self.forget(group, node)
                         raise
-                    node, at_once = await self._after(error, group, node)
-                    if at_once and not pause_s:
+                    node, immediately = await self._next_target(error, group, node)
+                    if immediately and not pause_s:
                         pause_s = PAUSE_MIN_S
                         continue
                 else:
@@ -97,17 +97,17 @@ class Leaders:
             await trio.sleep(min(pause_s, max(0.0, deadline - trio.current_time())))
         name = "root leader" if group == ROOT_GROUP else f"leader of group {group}"
         raise DeadlineExceeded(
-            f"{method}: no {name} answered in time ({why})", refused=refused, outdated=outdated
+            f"{method}: no {name} answered in time ({reason})", refused=refused, outdated=outdated
         )  # fmt: skip
 
-    async def _after(
+    async def _next_target(
         self, error: Retryable | DeadlineExceeded, group: int, node: int
     ) -> tuple[int | None, bool]:
-        """Decide whom to ask next, and whether without a pause."""
+        """Return the next node to try after an error, and whether to skip the back-off."""
         match error:
             case NotLeader():
                 self.forget(group, node)
-                # who leads may be no voter any more, until others have caught up
+                # the leader may be a removed voter until the others have caught up
                 hint = error.leader
                 return (hint, True) if hint not in (None, node) else (None, False)
             case StaleEpoch() if self._refresh is not None:
@@ -121,7 +121,7 @@ class Leaders:
                 return None, False
 
     async def _candidate(self, group: int) -> int | None:
-        """Give the next voter to try; learn anew who they are once a round."""
+        """Return the next voter to try, refreshing the voter list once per round."""
         voters = self._voters(group)
         turn = self._turns[group] = self._turns.get(group, -1) + 1
         if self._refresh is not None and (not voters or (turn and turn % len(voters) == 0)):

@@ -1,7 +1,7 @@
-"""The log of this process, for modules that short commands read, too.
+"""A logger for modules that short commands also import.
 
-Those write none: a command says itself what is wrong, and reading structlog is a tenth of its
-start. So lines are structlog's where `cfs.fs.node.logs` has said where they go, and nobody's elsewhere.
+Commands report errors directly, and importing structlog would take a tenth of their startup time.
+Events go to structlog once `cfs.fs.node.logs` has configured it, and are discarded otherwise.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from typing import Any
 
 
 class Log:
-    """Writes as `structlog.get_logger()` does, or nothing."""
+    """Forwards to `structlog.get_logger()` if structlog is configured."""
 
     def __getattr__(self, level: str) -> Any:
-        """Give what writes a line: debug, info, warning, error, critical."""
+        """Return the logging function for a level: debug, info, warning, error or critical."""
         structlog = sys.modules.get("structlog")
         if structlog is None or not structlog.is_configured():
-            return _nowhere
+            return _discard
         return getattr(structlog.get_logger(), level)
 
 
 LOG = Log()
 
 
-def _nowhere(event: str, **fields: object) -> None:
-    """Take a line that nobody keeps."""
+def _discard(event: str, **fields: object) -> None:
+    """Discard a log event."""

@@ -1,7 +1,7 @@
-"""The memory twin of the TLS transport: connections inside one process, for tests.
+"""An in-memory transport with connections inside one process, for tests.
 
-A pipe holds at most `PIPE_BYTES`; a sender waits while it is full, as a socket would have it. The
-simulator's network (`tests/sim/network.py`) derives from this: there bytes take time.
+A pipe holds at most `PIPE_BYTES`, and a sender blocks while it is full, as on a socket. The
+simulator's network (`tests/sim/network.py`) builds on this and adds latency.
 """
 
 from __future__ import annotations
@@ -19,33 +19,33 @@ BACKLOG = 64
 
 
 class Pipe:
-    """One direction: what was sent and not received yet."""
+    """The buffer for one direction of an in-memory connection."""
 
     def __init__(self) -> None:
         self.data = bytearray()
         self.ended = False
         self.reset = False
-        """It broke: what has not been received is gone."""
+        """Whether the connection was reset, losing undelivered data."""
         self.waiting = trio.lowlevel.ParkingLot()
 
     @property
     def room(self) -> int:
-        """Bytes that may be put in now."""
+        """Free buffer space in bytes."""
         return PIPE_BYTES - len(self.data)
 
     def put(self, piece: memoryview) -> None:
-        """Take in a piece for which there is room."""
+        """Append data that fits in the free buffer space."""
         self.data += piece
         self.waiting.unpark_all()
 
     def end(self) -> None:
-        """Say that nothing comes any more."""
+        """Mark the end of the stream."""
         self.ended = True
         self.waiting.unpark_all()
 
 
 class MemoryConnection:
-    """One end. `cut` loses everything from then on without a word, as a cut link would."""
+    """One end of an in-memory connection. Setting `cut` silently drops all traffic."""
 
     def __init__(self, role: str, name: str, serial: int, inbound: Pipe, outbound: Pipe) -> None:
         self.peer_role = role
@@ -57,7 +57,7 @@ class MemoryConnection:
         self.cut = False
 
     def send_now(self, part: bytes | bytearray | memoryview) -> int:
-        """Send what the pipe takes at once; give how many bytes. Raises Unavailable."""
+        """Send as much as fits without blocking and return the count. Raises Unavailable."""
         if self._closed or self._refused():
             raise self._gone()
         if self.cut:
@@ -68,7 +68,7 @@ class MemoryConnection:
         return max(count, 0)
 
     def _refused(self) -> bool:
-        """Tell whether the other end is known to take nothing any more."""
+        """Return whether the other end is known to have closed."""
         return self._outbound.ended
 
     def _gone(self) -> Unavailable:
@@ -112,7 +112,7 @@ class MemoryConnection:
 
 
 class MemoryListener:
-    """Accepts what `MemoryTransport.connect` brings."""
+    """Accepts connections from `MemoryTransport.connect`."""
 
     def __init__(
         self, network: MemoryNetwork, address: tuple[str, int], owner: MemoryTransport
@@ -124,7 +124,7 @@ class MemoryListener:
 
     @property
     def port(self) -> int:
-        """The port bound."""
+        """The bound port."""
         return self._address[1]
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
@@ -132,13 +132,15 @@ class MemoryListener:
         try:
             async with trio.open_nursery() as nursery:
                 async for connection in self._arrivals:
-                    nursery.start_soon(self._one, handler, connection)
+                    nursery.start_soon(self._serve_connection, handler, connection)
         finally:
             if self._network.listeners.get(self._address) is self:
                 del self._network.listeners[self._address]
 
     @staticmethod
-    async def _one(handler: Callable[[Connection], object], connection: MemoryConnection) -> None:
+    async def _serve_connection(
+        handler: Callable[[Connection], object], connection: MemoryConnection
+    ) -> None:
         try:
             await handler(connection)  # type: ignore[misc]  # the port says: an async function
         finally:
@@ -146,20 +148,20 @@ class MemoryListener:
 
 
 class MemoryNetwork:
-    """The addresses of one process."""
+    """The registry of in-memory listeners, by address."""
 
     def __init__(self) -> None:
         self.listeners: dict[tuple[str, int], MemoryListener] = {}
         self._port = 40_000
 
     def free_port(self) -> int:
-        """Give a port that was never bound."""
+        """Return a port that has never been bound."""
         self._port += 1
         return self._port
 
 
 class MemoryTransport:
-    """A transport whose holder has this role, name and serial."""
+    """An in-memory transport that authenticates with a given role, name and serial."""
 
     def __init__(self, network: MemoryNetwork, *, role: str, name: str, serial: int = 0) -> None:
         self._network = network
@@ -173,14 +175,16 @@ class MemoryTransport:
         if listener is None:
             await trio.lowlevel.checkpoint()
             raise Unavailable(f"{host}:{port}: connection refused")
-        there = listener.owner
-        if there.role not in ("meta", "storage"):
-            raise Refused(f"{host}:{port} has role {there.role}, which serves nobody")
+        server = listener.owner
+        if server.role not in ("meta", "storage"):
+            raise Refused(f"{host}:{port} has role {server.role}, which is not a server role")
         ours, theirs = Pipe(), Pipe()
         await listener.arrive.send(
             MemoryConnection(self.role, self.name, self.serial, inbound=ours, outbound=theirs)
         )
-        return MemoryConnection(there.role, there.name, there.serial, inbound=theirs, outbound=ours)
+        return MemoryConnection(
+            server.role, server.name, server.serial, inbound=theirs, outbound=ours
+        )
 
     async def listen(self, host: str, port: int) -> Listener:
         """See `Transport.listen`."""

@@ -1,9 +1,9 @@
-"""The sending side of a connection: an ordered, bounded queue of parts and the task draining it.
+"""The bounded send queue of a connection and the task that drains it.
 
-Frames leave in the order they were pushed. What is pushed while nothing waits is sent straight from
-the caller, as far as the socket takes it, without waking a task; what is pushed while `corked`, or
-while something waits, is gathered and leaves in one send. A part that was tried once is never
-shortened before it is tried again (TLS has its record ready by then).
+Frames are sent in the order they were pushed. If the queue is empty, the caller writes directly to
+the socket without waking a task. Frames pushed while `corked`, or behind queued data, are coalesced
+into one send. A part is never shortened between attempts, because TLS has already prepared its
+record.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ if TYPE_CHECKING:
     from cfs.net.ports import Connection
 
 QUEUE_BYTES_MAX = 16 << 20
-"""One largest payload; above it callers wait and one-way messages are refused."""
+"""Queue limit (one maximum payload); above it calls wait and one-way messages fail."""
 DIRECT_BYTES_MAX = 128 << 10
-"""Longer frames are the writer's, so that one caller does not hold the event loop."""
+"""Larger frames go through the writer task, so that no caller blocks the event loop."""
 GATHER_BYTES = 64 << 10
-"""Small parts are joined up to here: a few TLS records, one system call each."""
+"""Small parts are coalesced up to this size: a few TLS records, one system call each."""
 JOIN_BYTES_MAX = 16 << 10
 """Longer parts are sent as they are: copying them would cost more than a send."""
 
 PIECE_BYTES = 256 << 10
 """Longer parts are sent piece by piece, so that progress shows on slow links (128 KiB/s)."""
 PROGRESS_BYTES = 64 << 10
-"""A send of at least this, taken by the kernel, shows a peer that reads, if over a slow link."""
+"""A completed send of at least this size shows that the peer is still reading."""
 
 SendNow = Callable[[Buffer], int]
 
 
 class Outbox:
-    """Queue and writer. `failed` is called once, with the error, when sending fails.
+    """A send queue with its writer. `failed` is called once if sending fails.
 
-    `last_progress` is the trio time at which much was last taken from a backlog.
+    `last_progress` is the trio time of the last queued send of at least `PROGRESS_BYTES`.
     """
 
     def __init__(self, connection: Connection, failed: Callable[[Unavailable], None]) -> None:
@@ -52,14 +52,14 @@ class Outbox:
         self._sending = False
         self._closed = False
         self._writer: trio.lowlevel.Task | None = None
-        self._room = trio.lowlevel.ParkingLot()
+        self._space_waiters = trio.lowlevel.ParkingLot()
         self.bytes_queued = 0
         self.corked = False
         self.last_progress = -math.inf
 
     @property
     def full(self) -> bool:
-        """Tell whether more should wait."""
+        """Whether the queue has reached its size limit."""
         return self.bytes_queued >= QUEUE_BYTES_MAX
 
     def push(self, head: Buffer, payload: Buffer = b"", *, gather: bool = False) -> None:
@@ -79,7 +79,7 @@ class Outbox:
             self._wake()
 
     def uncork(self) -> None:
-        """Let go what was gathered."""
+        """Send the frames that were queued while corked."""
         self.corked = False
         if self._parts and not self._sending:
             if self.bytes_queued <= DIRECT_BYTES_MAX and self._send_now is not None:
@@ -88,12 +88,12 @@ class Outbox:
                 self._wake()
 
     def flush(self) -> None:
-        """Send what the socket takes now; leave the rest to the writer."""
+        """Send as much as possible without blocking; leave the rest to the writer task."""
         assert self._send_now is not None
         parts = self._parts
         try:
             while parts:
-                part = self._gathered()
+                part = self._pop_coalesced()
                 sent = self._send_now(part)
                 self._release(sent)
                 if sent < len(part):
@@ -107,7 +107,7 @@ class Outbox:
     async def wait_room(self) -> None:
         """Wait until the queue is below its bound, or closed."""
         while self.full and not self._closed:
-            await self._room.park()
+            await self._space_waiters.park()
 
     async def run(self) -> None:
         """Drain the queue for as long as the connection lives."""
@@ -116,13 +116,13 @@ class Outbox:
             while not self._closed:
                 self._sending = True
                 while parts:
-                    part = self._gathered()
+                    part = self._pop_coalesced()
                     if len(part) <= PIECE_BYTES:
                         await self._send(part)
                         continue
-                    whole = memoryview(part)
-                    for at in range(0, len(whole), PIECE_BYTES):
-                        await self._send(whole[at : at + PIECE_BYTES])
+                    view = memoryview(part)
+                    for at in range(0, len(view), PIECE_BYTES):
+                        await self._send(view[at : at + PIECE_BYTES])
                 self._sending = False
                 self._writer = trio.lowlevel.current_task()
                 await trio.lowlevel.wait_task_rescheduled(self._abort)
@@ -131,7 +131,7 @@ class Outbox:
             self._failed(error)
 
     async def _send(self, part: Buffer) -> None:
-        """Send one part; what others push meanwhile queues behind it."""
+        """Send one part; frames pushed meanwhile are queued behind it."""
         size = len(part)
         await self._connection.send([part])
         self._release(size)
@@ -139,14 +139,14 @@ class Outbox:
             self.last_progress = trio.current_time()
 
     def close(self) -> None:
-        """Drop everything."""
+        """Close the queue and discard its contents."""
         self._closed = True
         self._parts.clear()
         self.bytes_queued = 0
-        self._room.unpark_all()
+        self._space_waiters.unpark_all()
         self._wake()
 
-    def _gathered(self) -> Buffer:
+    def _pop_coalesced(self) -> Buffer:
         """Take the next part, joined with the small ones that follow it."""
         parts = self._parts
         first = parts.popleft()
@@ -163,7 +163,7 @@ class Outbox:
         was_full = self.full
         self.bytes_queued = max(0, self.bytes_queued - count)
         if was_full and not self.full:
-            self._room.unpark_all()
+            self._space_waiters.unpark_all()
 
     def _wake(self) -> None:
         if self._writer is not None:

@@ -1,13 +1,12 @@
-"""A peer: one connection on which both sides may call the other.
+"""A bidirectional RPC connection: either side may call the other.
 
-Decides how a connection lives and ends: the hello, the read loop and what each frame means, the
-watch over deadlines and silence. The read loop answers inline whatever needs no waiting, and lets
-all answers of one read leave in one send.
+Covers the hello, the read loop, frame dispatch, deadlines and keepalive. The read loop runs
+non-blocking handlers inline and sends all replies to one read together.
 
 Invariants: every call ends exactly once, by its reply, an error, its deadline, its cancellation or
 the end of the connection. A handler's task is cancelled when its caller cancels, when the deadline
-passes, or when the connection ends. A frame that no correct peer sends, or that its role may not
-send, ends the connection before it is decoded or given memory.
+passes, or when the connection ends. A frame that no correct peer sends, or that the peer's role may
+not send, closes the connection before the frame is decoded or memory is allocated for it.
 """
 
 from __future__ import annotations
@@ -48,9 +47,9 @@ HELLO_BYTES_MAX = 4096
 STALL_LIMIT_S = 10.0
 """How long a peer may leave its answers unread before the connection ends."""
 DEADLINE_S_MAX = 4_000_000
-"""What the frame can say; longer is for ever."""
+"""The longest deadline that a frame header can carry; longer ones are capped."""
 GATHER_CALLS = 4
-"""With so many calls under way more follow within the turn: gathering saves system calls."""
+"""With this many calls in flight, requests are coalesced to save system calls."""
 
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
 _CANCEL, _ONEWAY = int(Kind.CANCEL), int(Kind.ONEWAY)
@@ -60,12 +59,12 @@ _DECODE_ERROR = msgspec.msgpack.Decoder(tuple[int, int, str, dict[str, Any]]).de
 
 
 class Peer:
-    """One connection; see the module. `greet`, then `run` in a task of its own.
+    """One RPC connection. Call `greet`, then `run` in a separate task.
 
-    `role`, `name` and `serial` are the peer's certificate's; `software` is its version; `closed`
-    is set when the connection has ended. `subject` has the certificate's dates, and `lapsed` tells
-    that it had ended when the connection was made, by this machine's clock (`now_ms`, then);
-    `clock_ms` is what the peer's said. Transports without certificates give none of these four.
+    `role`, `name` and `serial` come from the peer's certificate, and `software` is its version.
+    `closed` is set when the connection ends. `subject` has the certificate's dates, and `lapsed` is
+    whether it had expired at `now_ms`, the local time of the handshake. `clock_ms` is the peer's
+    time then. Transports without certificates provide none of these four.
     """
 
     def __init__(
@@ -81,7 +80,7 @@ class Peer:
         self.clock_ms = 0
         self.software = ""
         self.newest = levels.OLDEST
-        """The highest level that its software runs at."""
+        """The highest feature level that the peer's software supports."""
         self.protocol = 0
         self.closed = trio.Event()
         self.counters = counters
@@ -107,18 +106,18 @@ class Peer:
 
     @property
     def alive(self) -> bool:
-        """Tell whether the connection stands, as far as is known."""
+        """Whether the connection is open, as far as this side knows."""
         return self._error is None
 
     @property
     def pending_count(self) -> int:
-        """Calls that wait for an answer."""
+        """The number of calls that await a reply."""
         return len(self._calls)
 
     async def call(
         self, method: str, request: Any, payload: Buffer = b"", *, timeout_s: float
     ) -> tuple[Any, Received]:
-        """Ask, and give `(reply, payload)`.
+        """Call a method on the peer and return `(reply, payload)`.
 
         Raises what the handler raised, Unavailable on a lost connection (the request may have
         taken effect), Refused when the peer may not be asked this, DeadlineExceeded, Malformed when
@@ -139,20 +138,22 @@ class Peer:
         return answer
 
     def start_call(
-        self, method: str, request: Any, payload: Buffer, told: Told, deadline: float
+        self, method: str, request: Any, payload: Buffer, on_reply: Told, deadline: float
     ) -> int:
-        """Send a request and return its id; `told` hears its end, unless this raises.
+        """Send a request and return its id; `on_reply` receives the outcome unless this raises.
 
         Raises as `call`, and Unavailable when the queue is full.
         """
         row = BY_NAME[method]
         if self.role not in row.servers:
             raise Refused(
-                f"{self.name} is a {self.role} node, whose answer to {method} counts for nothing: "
-                "see that the addresses of metadata nodes lead to them",
+                (
+                    f"{self.name} is a {self.role} node and is not trusted to serve "
+                    f"{method}: check that the metadata addresses point to metadata nodes"
+                ),
                 reason="impostor",
             )
-        self._check_room()
+        self._check_can_send()
         now, calls = trio.current_time(), self._calls
         self._last_id = request_id = self._last_id + 1
         head = encode(
@@ -167,15 +168,15 @@ class Peer:
         self._outbox.push(head, payload, gather=len(calls) >= GATHER_CALLS)
         if self._error is not None:
             raise self._lost()
-        look = deadline if len(calls) else min(deadline, now + BUSY_SILENCE_S)
-        if look < self._watch_scope.deadline:  # noqa: PLR1730 - setting it costs a heap operation
-            self._watch_scope.deadline = look
-        calls.begin(request_id, Call(told, row.number, deadline, len(payload)), now)
+        next_poll = deadline if len(calls) else min(deadline, now + BUSY_SILENCE_S)
+        if next_poll < self._watch_scope.deadline:  # noqa: PLR1730 - setting it costs a heap operation
+            self._watch_scope.deadline = next_poll
+        calls.begin(request_id, Call(on_reply, row.number, deadline, len(payload)), now)
         return request_id
 
     def post(self, method: str, request: Any, payload: Buffer = b"") -> None:
         """Send one way, without waiting. Raises Unavailable when the queue is full or closed."""
-        self._check_room()
+        self._check_can_send()
         head = encode(
             _ONEWAY,
             request,
@@ -191,7 +192,7 @@ class Peer:
 
     @property
     def distrusted(self) -> bool:
-        """Tell whether the authority of the peer's certificate was retired since it connected."""
+        """Whether the CA of the peer's certificate was retired after it connected."""
         return getattr(self._connection, "peer_distrusted", False)
 
     def turn_away(self, error: CfsError) -> None:
@@ -199,34 +200,40 @@ class Peer:
         self._reject(error)
 
     def shut_out(self) -> None:
-        """End the connection because the peer's certificate is revoked, and tell it so."""
+        """Close the connection, notifying the peer that its certificate is revoked."""
         self._reject(Refused(f"certificate {self.serial:x} is revoked", reason="revoked"))
 
     @property
     def is_old(self) -> bool:
-        """Tell whether the peer's software does not run at the cluster's level any more."""
+        """Whether the peer's software is too old for the cluster's feature level."""
         return self.newest < self._service.level()
 
     def outdate(self) -> None:
-        """End the connection because the cluster has risen beyond the peer's level; tell it so."""
+        """Close the connection, notifying the peer that it is too old for the feature level."""
         self._reject(
             Refused(
-                f"the cluster is at level {self._service.level()}, and cfs {self.software} of "
-                f"{self.role} {self.name} runs at levels up to {self.newest}: upgrade it",
+                (
+                    f"the cluster is at level {self._service.level()}, and cfs "
+                    f"{self.software} of {self.role} {self.name} supports feature levels up "
+                    f"to {self.newest}: upgrade it"
+                ),
                 reason="format",
             )
         )
 
-    def lapse(self, *, told: bool = False) -> Refused:
-        """Say that the peer's certificate has ended, by both clocks; `told`: to the peer."""
-        ended = "" if self.subject is None else f" {moment(self.subject.not_after_s * 1000)}"
+    def lapse(self, *, for_peer: bool = False) -> Refused:
+        """Return the error for an expired peer certificate, showing both clocks.
+
+        `for_peer` words the message from the peer's point of view.
+        """
+        expiry = "" if self.subject is None else f" {moment(self.subject.not_after_s * 1000)}"
         ours, theirs = self.now_ms, self.clock_ms
         clocks = (
-            compared(theirs, ours, "the cluster") if told else compared(ours, theirs, self.name)
+            compared(theirs, ours, "the cluster") if for_peer else compared(ours, theirs, self.name)
         )
-        text = f"the certificate of {self.role} {self.name} ended{ended}; {clocks}"
-        wrong = bool(theirs) and abs(ours - theirs) >= APART_MS
-        return Refused(text, reason="clock" if wrong else "lapsed")
+        text = f"the certificate of {self.role} {self.name} expired{expiry}; {clocks}"
+        skewed = bool(theirs) and abs(ours - theirs) >= APART_MS
+        return Refused(text, reason="clock" if skewed else "lapsed")
 
     async def _wait_credit(self, size: int, method: str, deadline: float) -> None:
         with trio.move_on_at(deadline):
@@ -238,9 +245,11 @@ class Peer:
                 else:
                     return
             return
-        raise DeadlineExceeded(f"{method} to {self.role} {self.name}: no room to send in time")
+        raise DeadlineExceeded(
+            f"{method} to {self.role} {self.name}: timed out waiting for space in the send queue"
+        )
 
-    def _check_room(self) -> None:
+    def _check_can_send(self) -> None:
         if self._error is not None:
             raise self._lost()
         if self._outbox.full:
@@ -250,7 +259,7 @@ class Peer:
         assert self._error is not None
         return type(self._error)(str(self._error), peer=self.name)
 
-    # --- the connection's life -------------------------------------------------------------------
+    # --- connection lifecycle --------------------------------------------------------------------
 
     async def greet(self) -> None:
         """Exchange hellos, within 5 s. Raises Refused, Malformed, Unavailable."""
@@ -261,7 +270,7 @@ class Peer:
                 await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
                 self._greet(await self._receiver.next(), ours)
         except trio.TooSlowError:
-            error = Unavailable(f"{self.role} {self.name} said no hello in time")
+            error = Unavailable(f"{self.role} {self.name} sent no hello in time")
             self._end(error)
             raise error from None
         except CfsError as error:
@@ -276,11 +285,11 @@ class Peer:
 
     def _greet(self, frame: tuple[Header, Received, Received] | None, ours: hello.Hello) -> None:
         if frame is None:
-            raise Unavailable(f"{self.role} {self.name} closed without a word")
+            raise Unavailable(f"{self.role} {self.name} closed the connection before its hello")
         header, message, _payload = frame
         if header.kind == _ERROR:
             error = _read_error(message)
-            self._end(error)  # not counted: its reason is the peer's word, and these have no end
+            self._end(error)  # not counted: peer-chosen reasons would make unbounded counters
             raise error
         theirs = hello.decode(message)
         self.newest = theirs.format_max
@@ -291,7 +300,7 @@ class Peer:
         self._note_epoch(header.epoch)
 
     async def run(self) -> None:
-        """Serve the connection until it ends. Raises nothing of the peer's."""
+        """Serve the connection until it ends. Errors caused by the peer are not raised."""
         assert self._greeted
         try:
             async with trio.open_nursery() as nursery:
@@ -319,8 +328,8 @@ class Peer:
                 try:
                     while frame is not None and not full:
                         self._dispatch(nursery, *frame)
-                        # Only requests make answers: whoever just calls never stops reading, else
-                        # two full queues would wait for one another.
+                        # Only requests produce replies. A side that only calls never stops reading;
+                        # otherwise two full queues would deadlock.
                         full = frame[0].kind == _REQUEST and outbox.full
                         frame = None if full else receiver.next_buffered()
                 finally:
@@ -339,9 +348,9 @@ class Peer:
             self.close(f"the peer read nothing for {STALL_LIMIT_S:.0f} s")
 
     def _reject(self, error: CfsError) -> None:
-        """End the connection over what came, or did not: count it, and tell the peer why."""
-        said = isinstance(error, (Malformed, Refused)) or "reason" in error.detail
-        if said and self._error is None:
+        """Close the connection; count a protocol error or refusal and send it to the peer."""
+        reportable = isinstance(error, (Malformed, Refused)) or "reason" in error.detail
+        if reportable and self._error is None:
             self.counters.add(f"connection_{error.detail.get('reason', 'refused')}")
             send_now = getattr(self._connection, "send_now", None)
             if send_now is not None and not self._outbox.bytes_queued:
@@ -354,7 +363,7 @@ class Peer:
     def _end(self, error: CfsError) -> None:
         if self._error is not None:
             return
-        # one of its own: an error that was raised refers to all that its callers hold
+        # Store a copy: a raised error keeps its callers' frames alive.
         self._error = (Refused if isinstance(error, Refused) else Unavailable)(str(error))
         self._outbox.close()
         self._connection.close()
@@ -364,12 +373,12 @@ class Peer:
             self._nursery.cancel_scope.cancel()
 
     async def _watch(self) -> None:
-        """Expire calls at their deadlines, ping a silent peer, give up one that stays silent."""
+        """Expire overdue calls, ping a silent peer, and disconnect it if it stays silent."""
         calls, receiver = self._calls, self._receiver
         while self._error is None:
             heard = max(receiver.last_heard, self._outbox.last_progress)
-            look = self._silence.next_look(heard, calls.busy_since)
-            self._watch_scope = trio.CancelScope(deadline=min(look, calls.earliest_deadline))
+            next_poll = self._silence.next_look(heard, calls.busy_since)
+            self._watch_scope = trio.CancelScope(deadline=min(next_poll, calls.earliest_deadline))
             with self._watch_scope as scope:
                 await trio.sleep_forever()
             now = trio.current_time()
@@ -383,7 +392,7 @@ class Peer:
                     self._outbox.push(encode(_PING, epoch=self._service.epoch()))
                 case Verdict.GIVE_UP:
                     self.counters.add("connection_silent")
-                    self.close("silent, though asked")
+                    self.close("no response to ping")
                 case Verdict.WAIT:
                     pass
 
@@ -404,7 +413,7 @@ class Peer:
             if kind == _HELLO:
                 raise Malformed("a second hello", reason="hello")
         elif kind not in (_HELLO, _ERROR) or header.message_bytes > HELLO_BYTES_MAX:
-            raise Malformed("the first frame is no hello", reason="hello")
+            raise Malformed("the first frame is not a hello", reason="hello")
 
     def _note_epoch(self, epoch: int) -> None:
         if epoch > self._service.epoch():
@@ -418,7 +427,7 @@ class Peer:
         kind = header.kind
         if kind == _REPLY:
             call = self._calls.forget(header.request)
-            if call is not None:  # else cancelled or expired while the answer was under way
+            if call is not None:  # else cancelled or expired while the reply was in flight
                 self._accept(call, message, payload)
         elif kind in (_REQUEST, _ONEWAY):
             self._serving.start(nursery, header, message, payload)

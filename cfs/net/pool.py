@@ -1,10 +1,10 @@
-"""The pool: one shared connection a node, made on demand, and a second one for bulk.
+"""The connection pool: one on-demand connection per node, and a second for bulk data.
 
-Decides when to connect and when to fail fast: after a failed attempt a node is known dead for a
-back-off of 50 ms, doubled up to 1 s, during which calls raise Unavailable at once. A node that is
-there and only slow gets more time with each attempt, else it would never be reached. Bulk methods
-(fragments, snapshots) use a connection of their own, so that a small call never waits behind
-megabytes. Calls are not repeated here: whether that is safe is the caller's to know.
+After a failed attempt a node is considered down for a back-off of 50 ms, doubling up to 1 s, during
+which calls raise Unavailable immediately. A slow node gets a longer timeout with each attempt;
+otherwise it might never be reached. Bulk methods (fragments, snapshots) use their own connection,
+so that a small call never waits behind megabytes. The pool never retries a call, because only the
+caller knows whether that is safe.
 """
 
 from __future__ import annotations
@@ -28,13 +28,18 @@ from cfs.net.tasks import try_start
 BACKOFF_S_MIN = 0.05
 BACKOFF_S_MAX = 1.0
 CONNECT_LIMIT_S = 2.0
-"""Connect, TLS and hello, the first time."""
+"""Initial timeout for the TCP connect, TLS handshake and hello together."""
 CONNECT_LIMIT_S_MAX = 10.0
-"""The same, doubled after each attempt that ran out of it: as long as the other side has patience.
-At a load of 30 on two cores 2 s were not enough, time and again."""
+"""Upper limit of the connect timeout, which doubles after each attempt that times out.
+
+It equals the server's own timeouts. At a load of 30 on two cores, 2 s was often too short.
+"""
 GRACE_S = 0.1
-"""How long calls wait for another attempt at a node whose last one failed: a cut link must not hold
-callers who could ask another node, and a node that is back answers within this."""
+"""How long calls wait for a reconnect to a node whose last attempt failed.
+
+A broken link must not delay callers that could use another node, and a recovered node responds
+within this time.
+"""
 BULK_METHODS = frozenset({"store.put", "store.get", "raft.snapshot"})
 POSTS_MAX = 256
 """One-way messages kept per node while its connection is being made."""
@@ -42,7 +47,7 @@ _SERVING = ("meta", "storage")
 
 
 class _Link:
-    """One connection to a node: there, being made, or known dead until `retry_at`."""
+    """The state of one connection: open, connecting, or backing off until `retry_at`."""
 
     def __init__(self) -> None:
         self.peer: Peer | None = None
@@ -59,10 +64,10 @@ class _Link:
         self.posts: list[tuple[str, Any, Buffer]] = []
 
     def unavailable(self, node: int) -> Unavailable:
-        """Say why there is no connection. A refusal is final for this node, not for its peers."""
+        """Return the error for a failed connection. A refusal applies to this node only."""
         kind = Revoked if self.revoked else Unavailable
-        said = f"node {node}: {self.error}"
-        return kind(said, node=node, refused=self.refused, outdated=self.outdated)
+        message = f"node {node}: {self.error}"
+        return kind(message, node=node, refused=self.refused, outdated=self.outdated)
 
 
 class Pool:
@@ -98,10 +103,10 @@ class Pool:
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Own the connections' tasks until cancelled; then close every connection.
+        """Run the connections' tasks until cancelled, then close every connection.
 
-        A transport that has `ready` is made so first, and again for each peer by that one's clock:
-        this side's certificate may have to be renewed.
+        If the transport has a `ready` hook, it runs first and again with each peer's clock, because
+        the local certificate may need renewal.
         """
         if self._ready is not None:
             await self._ready()
@@ -114,10 +119,10 @@ class Pool:
             self._nursery = None
             for link in self._links.values():
                 if link.peer is not None:
-                    link.peer.close("the pool ends")
+                    link.peer.close("the pool is shutting down")
 
     def close_old(self) -> None:
-        """Close connections to who does not run at the cluster's level; call after a map change."""
+        """Disconnect peers that are too old for the feature level; call after a map change."""
         for link in self._links.values():
             if link.peer is not None and link.peer.is_old:
                 link.peer.outdate()
@@ -127,9 +132,9 @@ class Pool:
     ) -> tuple[Any, Received]:
         """Call a node, connecting on demand.
 
-        Raises what `Peer.call` raises, and Unavailable at once while the node is known dead;
-        its `is_turned_away` tells that it would not have us (or we it), `is_outdated` that the
-        software of this side is too old for the cluster.
+        Raises the errors of `Peer.call`, and Unavailable immediately during a back-off. On that
+        error, `is_turned_away` means that one side refused the other, and `is_outdated` that the
+        local software is too old for the cluster.
         """
         link = self._links.get((node, method in BULK_METHODS))
         if link is not None and link.peer is not None and link.peer.alive:
@@ -140,29 +145,30 @@ class Pool:
         return await peer.call(method, request, payload, timeout_s=left_s)
 
     def start_call(
-        self, node: int, method: str, request: Any, told: Told, *, timeout_s: float
+        self, node: int, method: str, request: Any, on_reply: Told, *, timeout_s: float
     ) -> None:
-        """See `EagerCalls.start_call`; for idempotent methods. Raises Unavailable: not running.
+        """Start an idempotent call without waiting; see `EagerCalls.start_call`.
 
-        On a connection that stands the request leaves at once, and no task is needed.
+        On an open connection the request is sent immediately, without a task. Raises Unavailable if
+        the pool is not running.
         """
         if (peer := self.peer(node)) is not None:
-            with contextlib.suppress(CfsError):  # `call` waits for room, connects, or tells why not
-                peer.start_call(method, request, b"", told, trio.current_time() + timeout_s)
+            with contextlib.suppress(CfsError):  # `call` below waits, connects or reports why
+                peer.start_call(method, request, b"", on_reply, trio.current_time() + timeout_s)
                 return
 
         async def call() -> None:
             try:
-                answer = await self.call(node, method, request, timeout_s=timeout_s)
+                result = await self.call(node, method, request, timeout_s=timeout_s)
             except CfsError as error:
-                told(outcome.Error(error))
+                on_reply(outcome.Error(error))
             else:
-                told(outcome.Value(answer))
+                on_reply(outcome.Value(result))
 
         self._spawn(call)
 
     def post(self, node: int, method: str, request: Any, payload: Buffer = b"") -> None:
-        """Send one way without waiting; the first ones make the connection.
+        """Send a one-way message without waiting, connecting on demand.
 
         Raises Unavailable when the node is known dead or too much is queued already.
         """
@@ -172,31 +178,33 @@ class Pool:
             return
         self._start(node, method in BULK_METHODS, link)
         if len(link.posts) >= POSTS_MAX:
-            raise Unavailable(f"node {node}: too much waits for its connection", node=node)
+            raise Unavailable(
+                f"node {node}: too many messages are queued for its connection", node=node
+            )
         link.posts.append((method, request, payload))
 
     async def call_address(
         self, host: str, port: int, method: str, request: Any, payload: Buffer = b"",
         *, timeout_s: float,
     ) -> tuple[Any, Received]:  # fmt: skip
-        """Call whoever serves at an address, on a connection of its own: for bootstrap."""
+        """Call the server at an address over a temporary connection, for bootstrap."""
         try:
             with trio.fail_after(timeout_s):
                 peer = await self._open(host, port, None, timeout_s)
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(peer.run)
                     try:
-                        answer = await _outcome(peer, method, request, payload, timeout_s)
+                        result = await _outcome(peer, method, request, payload, timeout_s)
                     finally:
                         peer.close("the call ended")
         except trio.TooSlowError:
             raise DeadlineExceeded(f"{method} to {host}:{port} took too long") from None
-        if isinstance(answer, CfsError):
-            raise answer
-        return answer
+        if isinstance(result, CfsError):
+            raise result
+        return result
 
     def peer(self, node: int) -> Peer | None:
-        """Give the live connection to a node, if there is one."""
+        """Return the open connection to a node, if any."""
         link = self._links.get((node, False))
         if link is None or link.peer is None or not link.peer.alive:
             return None
@@ -236,7 +244,7 @@ class Pool:
         raise DeadlineExceeded(f"node {node}: no connection in time")
 
     def _start(self, node: int, bulk: bool, link: _Link) -> None:  # noqa: FBT001
-        """Begin to connect unless someone does. Raises Unavailable while the node is dead."""
+        """Start connecting if necessary. Raises Unavailable during a back-off."""
         if link.connecting or (link.peer is not None and link.peer.alive):
             return
         address = self._resolve(node)
@@ -246,11 +254,11 @@ class Pool:
             link.address, link.retry_at, link.backoff_s = address, 0.0, BACKOFF_S_MIN
         if trio.current_time() < link.retry_at:
             raise link.unavailable(node)
-        self._spawn(self._keep, node, bulk, link, address)
+        self._spawn(self._run_link, node, bulk, link, address)
         link.connecting = True
         link.changed = trio.Event()
 
-    async def _keep(self, node: int, bulk: bool, link: _Link, address: tuple[str, int]) -> None:  # noqa: FBT001
+    async def _run_link(self, node: int, bulk: bool, link: _Link, address: tuple[str, int]) -> None:  # noqa: FBT001
         """Make the connection, then run it until it ends."""
         peer = None
         try:
@@ -275,14 +283,14 @@ class Pool:
             link.changed.set()
         try:
             posts, link.posts = link.posts, []
-            with contextlib.suppress(Unavailable):  # one way: what cannot leave is lost
+            with contextlib.suppress(Unavailable):  # one-way messages may be dropped
                 for method, request, payload in posts:
                     peer.post(method, request, payload)
             if self._on_connect is not None and not bulk:
                 self._on_connect(node, peer)
             await peer.run()
         finally:
-            if link.peer is peer:  # else another one was made while handlers ended
+            if link.peer is peer:  # else it was replaced while handlers were finishing
                 link.peer = None
             if self._on_disconnect is not None and not bulk:
                 self._on_disconnect(node, peer)
@@ -291,35 +299,35 @@ class Pool:
         """Connect, authenticate and greet. Raises TooSlow, Unavailable, Refused, Malformed."""
         try:
             with trio.fail_after(limit_s):
-                peer = await self._greeted(host, port, node)
+                peer = await self._handshake(host, port, node)
                 if self._ready is not None and peer.clock_ms and await self._ready(peer.clock_ms):
                     peer.close("this side has a new certificate")
-                    peer = await self._greeted(host, port, node)
+                    peer = await self._handshake(host, port, node)
         except trio.TooSlowError:
             raise TooSlow(f"{host}:{port} did not answer in {limit_s} s") from None
         return peer
 
-    async def _greeted(self, host: str, port: int, node: int | None) -> Peer:
+    async def _handshake(self, host: str, port: int, node: int | None) -> Peer:
         connection = await self._transport.connect(host, port)
         peer = Peer(connection, self._service, self.counters)
         self._check(peer, host, port, node)
         await peer.greet()
         if peer.lapsed:
             error = peer.lapse()
-            peer.close("its certificate has ended")
+            peer.close("its certificate has expired")
             raise error
         return peer
 
     def _check(self, peer: Peer, host: str, port: int, node: int | None) -> None:
-        """Refuse a peer that is not the one looked for."""
+        """Refuse a peer with the wrong role, the wrong name or a revoked certificate."""
         name = self._name_of(node) if self._name_of is not None and node is not None else None
         fault = ""
         if peer.role not in _SERVING:
-            fault = f"has role {peer.role}, which serves nobody"
+            fault = f"has role {peer.role}, which is not a server role"
         elif name is not None and peer.name != name:
             fault = f"is {peer.name}, not {name}"
         elif self._refused(peer.serial):
-            fault = f"shows the revoked certificate {peer.serial:x}"
+            fault = f"presents the revoked certificate {peer.serial:x}"
         if fault:
             peer.close(fault)
             raise Refused(f"{host}:{port} {fault}")
@@ -328,7 +336,7 @@ class Pool:
 async def _outcome(
     peer: Peer, method: str, request: Any, payload: Buffer, timeout_s: float
 ) -> tuple[Any, Received] | CfsError:
-    """Give the answer, or the error as a value: it must not pass through a nursery."""
+    """Return a call's reply, or its error as a value so that no nursery wraps it."""
     try:
         return await peer.call(method, request, payload, timeout_s=timeout_s)
     except CfsError as error:

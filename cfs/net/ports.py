@@ -1,4 +1,4 @@
-"""Ports: what a role may ask of the outside world. The simulator supplies its own.
+"""Interfaces to the outside world, which the simulator replaces with its own.
 
 Monotonic time and sleeping are trio's (`trio.current_time`, `trio.sleep`): the simulator replaces
 trio's clock. Everything else comes through here.
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 Told = Callable[["Outcome[tuple[Any, Any]]"], None]
-"""Hears how a call ended: (reply, payload), or a CfsError. It neither waits nor raises."""
+"""A callback for a call's (reply, payload) or CfsError. It must not block or raise."""
 
 
 class WallClock(Protocol):
-    """Wall time."""
+    """A source of wall-clock time."""
 
     def time_ns(self) -> int:
         """Nanoseconds since the epoch; may jump."""
@@ -27,10 +27,10 @@ class WallClock(Protocol):
 
 
 class Entropy(Protocol):
-    """Chance."""
+    """A source of random bytes."""
 
     def random_bytes(self, count: int) -> bytes:
-        """Give `count` unpredictable bytes."""
+        """Return `count` unpredictable bytes."""
         ...
 
 
@@ -40,22 +40,22 @@ class Calls(Protocol):
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Call a node; give (reply, payload). Raises the error tree."""
+        """Call a node and return (reply, payload). Raises CfsError."""
         ...
 
 
 class EagerCalls(Calls, Protocol):
-    """Calls that need no task, too."""
+    """An RPC client that can also start calls without a task."""
 
     def start_call(
-        self, node: int, method: str, request: Any, told: Told, *, timeout_s: float
+        self, node: int, method: str, request: Any, on_reply: Told, *, timeout_s: float
     ) -> None:
-        """Call a node without waiting; `told` hears the end once, after this has returned."""
+        """Call a node without waiting; `on_reply` gets the outcome once, after this returns."""
         ...
 
 
 class Threads(Protocol):
-    """Where blocking calls and native code that releases the GIL run; bounded."""
+    """A bounded thread pool for blocking calls and native code that releases the GIL."""
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
         """Run `function(*args)` off the event loop; cancellation waits for it."""
@@ -90,11 +90,11 @@ class Listener(Protocol):
 
     @property
     def port(self) -> int:
-        """The port bound."""
+        """The bound port."""
         ...
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
-        """Accept for ever.
+        """Accept connections until cancelled.
 
         `handler` is an async function, run in a task of its own per connection.
         """
@@ -102,7 +102,7 @@ class Listener(Protocol):
 
 
 class Transport(Protocol):
-    """Makes connections."""
+    """Opens and accepts authenticated connections."""
 
     async def connect(self, host: str, port: int) -> Connection:
         """Connect and authenticate both ways. Raises Unavailable or Refused."""

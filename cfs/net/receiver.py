@@ -1,8 +1,8 @@
-"""The receiving side of one connection: bytes into frames.
+"""Parses the bytes received on a connection into frames.
 
-Small frames are parsed out of one buffer that is used again and again; what the caller keeps is
-copied out (small payloads) or decoded (msgspec copies bytes). A frame that does not fit is received
-straight into memory of its own, so that a large payload is never copied.
+Small frames are parsed from one reused buffer; data that the caller keeps is copied out (small
+payloads) or decoded (msgspec copies bytes). A large frame is received directly into its own memory,
+so that a large payload is never copied.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ class Receiver:
         self.last_heard = trio.current_time()
 
     def close(self) -> None:
-        """Give up the buffer, once nobody waits for a frame: a connection may lie in a cycle."""
+        """Free the buffer after the last read; a reference cycle may keep this object alive."""
         self._view = memoryview(b"")
         self._start = self._end = 0
 
     def next_buffered(self) -> tuple[Header, Received, Received] | None:
-        """Give the next frame if it is wholly here and small: header, message, payload.
+        """Return (header, message, payload) of the next frame if it is fully buffered.
 
         The message is a view that the next receive overwrites; the payload is the caller's.
         """
@@ -71,7 +71,7 @@ class Receiver:
                 return None
 
     async def _fill(self) -> bool:
-        """Receive more behind what is left, moved to the front."""
+        """Move unparsed bytes to the front of the buffer and receive more; False at EOF."""
         rest = self._end - self._start
         if self._start:
             if rest:
@@ -96,13 +96,13 @@ class Receiver:
     async def _take(self, count: int) -> memoryview:
         """Receive exactly `count` bytes into fresh memory."""
         target = memoryview(bytearray(count))
-        have = min(count, self._end - self._start)
-        target[:have] = self._view[self._start : self._start + have]
-        self._start += have
-        while have < count:
-            received = await self._connection.receive_into(target[have:])
+        filled = min(count, self._end - self._start)
+        target[:filled] = self._view[self._start : self._start + filled]
+        self._start += filled
+        while filled < count:
+            received = await self._connection.receive_into(target[filled:])
             if received == 0:
                 raise Unavailable("the connection ended inside a frame")
-            have += received
+            filled += received
             self.last_heard = trio.current_time()
         return target

@@ -22,10 +22,10 @@ __all__ = ["Buffer", "Context", "Counters", "Handler", "Outgrown", "Peer", "Rece
 
 
 class Outgrown(dict[tuple[str, str], str]):
-    """By role and name, the software of those that called and are too old for the cluster."""
+    """The software versions of callers that are too old for the cluster, by role and name."""
 
     MAX = 1024
-    """More than a cluster has nodes; beyond it the earliest are forgotten."""
+    """Entry limit, above any cluster's node count; the oldest entries are evicted."""
 
     def note(self, peer: Peer) -> None:
         """Remember a peer that is refused for its software, and forget one that is not."""
@@ -67,7 +67,7 @@ class Server:
 
     @property
     def port(self) -> int:
-        """The port bound."""
+        """The bound port."""
         return self._listener.port
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -77,10 +77,10 @@ class Server:
             await self._listener.serve(self._serve)
         finally:
             for peer in list(self.peers):
-                peer.close("the server stops")
+                peer.close("the server is shutting down")
 
     def close_refused(self) -> None:
-        """Close connections of who is refused by now; call after a map change."""
+        """Disconnect revoked and outdated peers; call after a map change."""
         for peer in list(self.peers):
             if self._refused(peer.serial):
                 peer.shut_out()
@@ -108,7 +108,7 @@ class Server:
         except CfsError:
             if peer.software:
                 self.outgrown.note(peer)
-            return  # counted by the peer; nothing was spent on it
+            return  # already counted by `Peer`; nothing to release
         self.outgrown.note(peer)
         self.peers.add(peer)
         try:

@@ -1,9 +1,8 @@
-"""Serving: what the other side of a connection asked of this one, until it is answered.
+"""Runs the handlers for the incoming requests of a connection.
 
-An answer that needs no waiting is given at once. An awaitable gets a task, which ends with its
-answer, its caller's cancellation, its caller's deadline or the connection. What a member may have
-under way is in its account (`accounts`); what comes beyond is answered Unavailable (a correct
-caller stops before: `cfs.net.calls`).
+An immediate result is sent at once. An awaitable gets a task, which ends with its reply, the
+caller's cancellation or deadline, or the connection. Requests above the member's limits
+(`accounts`) get Unavailable; a correct caller stays below them (`cfs.net.calls`).
 """
 
 from __future__ import annotations
@@ -28,16 +27,16 @@ if TYPE_CHECKING:
     from cfs.net.peer import Peer
 
 GATHER_TASKS = 4
-"""With so many tasks more answers follow within the turn: gathering saves system calls."""
+"""With this many handler tasks running, replies are coalesced to save system calls."""
 
 RETURNING = frozenset({"root.map", "root.renew"})
-"""What a peer may ask whose certificate has ended: to find the root leader, and to be renewed."""
+"""Methods allowed with an expired certificate: finding the root leader, and renewal."""
 
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
 
 
 class Serving:
-    """Handlers under way for one peer."""
+    """The running request handlers of one peer."""
 
     def __init__(
         self, peer: Peer, service: Service, outbox: Outbox, counters: Counters, account: Account
@@ -57,7 +56,7 @@ class Serving:
         served = self._service.table[header.method]
         request_id = header.request if header.kind == _REQUEST else 0
         if self._peer.lapsed and served.name not in RETURNING:
-            self._answer_error(request_id, self._peer.lapse(told=True))
+            self._reply_error(request_id, self._peer.lapse(for_peer=True))
             return
         try:
             request = DECODE_REQUEST[served.method.number](message)
@@ -78,15 +77,15 @@ class Serving:
                     check_lists(request)
                 if served.name in RATES:
                     self._account.spend(served.name)
-            answer = _answer_of(served, context, request, payload)
+            answer = _invoke_handler(served, context, request, payload)
             if not hasattr(answer, "__await__"):
-                self._answer(request_id, answer)
+                self._reply(request_id, answer)
                 return
         except CfsError as error:
-            self._answer_error(request_id, error)
+            self._reply_error(request_id, error)
             return
         except Exception as error:  # noqa: BLE001 - our bug must not take every caller down
-            self._answer_bug(request_id, served.name, error)
+            self._reply_internal_error(request_id, served.name, error)
             return
         self._spawn(nursery, request_id, context, answer, len(message) + len(payload))
 
@@ -108,7 +107,9 @@ class Serving:
             self._counters.add("request_crowded")
             if inspect.iscoroutine(answer):
                 answer.close()
-            self._answer_error(request_id, Unavailable("too much of this member is under way"))
+            self._reply_error(
+                request_id, Unavailable("this member has too many requests in flight")
+            )
             return
         self._tasks += 1
         scope = trio.CancelScope(deadline=context.deadline or math.inf)
@@ -129,19 +130,19 @@ class Serving:
                 result = await answer
                 if self._outbox.full:
                     await self._outbox.wait_room()
-                self._answer(request_id, result)
+                self._reply(request_id, result)
             if scope.cancelled_caught and request_id in self._scopes:
-                self._answer_error(request_id, DeadlineExceeded(f"{name}: out of time"))
+                self._reply_error(request_id, DeadlineExceeded(f"{name}: deadline exceeded"))
         except CfsError as error:
-            self._answer_error(request_id, error)
+            self._reply_error(request_id, error)
         except Exception as error:  # noqa: BLE001 - our bug must not take every caller down
-            self._answer_bug(request_id, name, error)
+            self._reply_internal_error(request_id, name, error)
         finally:
             self._scopes.pop(request_id, None)
             self._tasks -= 1
             self._account.end(size)
 
-    def _answer(self, request_id: int, answer: Any) -> None:
+    def _reply(self, request_id: int, answer: Any) -> None:
         if not request_id:
             return
         reply, payload = answer if type(answer) is tuple else (answer, b"")
@@ -154,18 +155,18 @@ class Serving:
         )
         self._outbox.push(head, payload, gather=self._tasks >= GATHER_TASKS)
 
-    def _answer_error(self, request_id: int, error: CfsError) -> None:
+    def _reply_error(self, request_id: int, error: CfsError) -> None:
         if request_id:
             epoch = self._service.epoch()
             self._outbox.push(encode(_ERROR, error.to_wire(), request=request_id, epoch=epoch))
 
-    def _answer_bug(self, request_id: int, name: str, error: Exception) -> None:
+    def _reply_internal_error(self, request_id: int, name: str, error: Exception) -> None:
         self._counters.add("handler_bug")
         LOG.error("handler_failed", method=name, peer=self._peer.name, exc_info=error)
-        self._answer_error(request_id, CfsError(f"{name} failed at the server: {error!r}"))
+        self._reply_error(request_id, CfsError(f"{name} failed at the server: {error!r}"))
 
 
-def _answer_of(served: Served, context: Context, request: Any, payload: Received) -> Any:
+def _invoke_handler(served: Served, context: Context, request: Any, payload: Received) -> Any:
     if served.handler is None:
         raise Unavailable(f"{served.name} is not served here")
     return served.handler(context, request, payload)

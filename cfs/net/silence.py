@@ -1,9 +1,9 @@
-"""Silence: when a peer that says nothing is pinged, and when it is given up. Pure.
+"""Keepalive policy: when a silent peer is pinged and when it is disconnected. No I/O.
 
-A peer that owes an answer is pinged after 0.7 s without a byte from it and given up when it is
-silent for 1.3 s more: 2 s together. One that owes nothing is pinged after 10 s and given up after
-10 s more. A process that was itself stopped (it looks much later than it meant to) has learnt
-nothing about its peer, and grants the ping its full time again.
+A peer with pending calls is pinged after 0.7 s of silence and disconnected 1.3 s later, 2 s in
+total. An idle peer is pinged after 10 s and disconnected 10 s later. If a check runs much later
+than scheduled, this process was suspended and has learnt nothing about the peer, so the ping
+timeout starts again.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ BUSY_PONG_S = 1.3
 IDLE_SILENCE_S = 10.0
 IDLE_PONG_S = 10.0
 LATE_S = 0.5
-"""Looking so much later than meant says that this process was stopped."""
+"""A check that is this late indicates that the process was suspended."""
 
 
 class Verdict(enum.Enum):
-    """What to do about a peer."""
+    """The keepalive action to take for a peer."""
 
     WAIT = enum.auto()
     PING = enum.auto()
@@ -27,21 +27,23 @@ class Verdict(enum.Enum):
 
 
 class Silence:
-    """Judges one peer.
+    """The keepalive state of one peer.
 
-    `heard`: when bytes last came, or a backlog to it last shrank. `busy_since`: when it began to
-    owe answers, or None. All times are seconds on one monotonic clock.
+    `heard` is when bytes last arrived or the send backlog last shrank. `busy_since` is when calls
+    became pending, or None. All times are seconds on one monotonic clock.
     """
 
     def __init__(self) -> None:
         self._pinged_at: float | None = None
 
-    def judge(self, now: float, meant: float, heard: float, busy_since: float | None) -> Verdict:
-        """Decide at `now`; `meant` is when this look was due. PING is to be done."""
+    def judge(
+        self, now: float, scheduled: float, heard: float, busy_since: float | None
+    ) -> Verdict:
+        """Return the action to take at `now`, for a check that was scheduled for `scheduled`."""
         if self._pinged_at is not None:
             if heard >= self._pinged_at:
                 self._pinged_at = None
-            elif now - meant > LATE_S:
+            elif now - scheduled > LATE_S:
                 self._pinged_at = now
                 return Verdict.PING
         if now < self.next_look(heard, busy_since):
@@ -52,7 +54,7 @@ class Silence:
         return Verdict.PING
 
     def next_look(self, heard: float, busy_since: float | None) -> float:
-        """Give the time at which to judge next."""
+        """Return the time of the next keepalive check."""
         if self._pinged_at is not None:
             return self._pinged_at + (BUSY_PONG_S if busy_since is not None else IDLE_PONG_S)
         if busy_since is not None:

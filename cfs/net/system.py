@@ -1,4 +1,4 @@
-"""The real ports: clock, entropy, threads.
+"""The production clock, entropy source and thread pool.
 
 Threads run native code that releases the GIL and blocking disk calls: at most `limit` at once, the
 rest wait in order. They are this module's own because `trio.to_thread.run_sync` costs more: for an
@@ -24,7 +24,7 @@ _Args = TypeVarTuple("_Args")
 
 THREADS_DEFAULT = 8
 IDLE_S = 10.0
-"""A thread without work for so long ends."""
+"""A worker thread exits after being idle for this long."""
 
 
 class SystemClock:
@@ -44,7 +44,7 @@ class SystemEntropy:
 
 
 class _Job:
-    """A call on its way to a thread and back."""
+    """A function call submitted to the thread pool, and its result."""
 
     __slots__ = ("args", "function", "result", "task", "token")
 
@@ -57,7 +57,7 @@ class _Job:
 
 
 class TrioThreads:
-    """Threads for one trio run; see the module."""
+    """A thread pool for one trio run."""
 
     def __init__(self, limit: int = THREADS_DEFAULT) -> None:
         self._limit = limit
@@ -65,11 +65,11 @@ class TrioThreads:
         self._done: deque[_Job] = deque()
         self._lock = threading.Lock()
         self._threads = 0  # guarded by the lock; so is a thread's decision to end
-        self._unfinished = 0  # the event loop's own
+        self._unfinished = 0  # accessed only by the event loop
 
     @property
     def busy(self) -> int:
-        """How many calls run or wait."""
+        """The number of running and queued calls."""
         return self._unfinished
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
@@ -82,7 +82,7 @@ class TrioThreads:
             if self._threads < min(self._unfinished, self._limit):
                 self._threads += 1
                 threading.Thread(target=self._work, name="cfs-worker", daemon=True).start()
-        result: _T = await trio.lowlevel.wait_task_rescheduled(_not_now)
+        result: _T = await trio.lowlevel.wait_task_rescheduled(_defer_cancel)
         return result
 
     def _work(self) -> None:
@@ -97,12 +97,12 @@ class TrioThreads:
                     return
             job.result = outcome.capture(job.function, *job.args)
             self._done.append(job)
-            with contextlib.suppress(trio.RunFinishedError):  # nobody is left to hear of it
+            with contextlib.suppress(trio.RunFinishedError):  # the event loop has already exited
                 job.token.run_sync_soon(self._finish, idempotent=True)
             del job
 
     def _finish(self) -> None:
-        """Wake everyone whose call has ended; on the event loop."""
+        """Wake the tasks whose calls have finished. Runs on the event loop."""
         while self._done:
             job = self._done.popleft()
             assert job.result is not None
@@ -110,6 +110,6 @@ class TrioThreads:
             trio.lowlevel.reschedule(job.task, job.result)
 
 
-def _not_now(_raise_cancel: object) -> trio.lowlevel.Abort:
+def _defer_cancel(_raise_cancel: object) -> trio.lowlevel.Abort:
     """Let a cancellation wait until the call has ended."""
     return trio.lowlevel.Abort.FAILED

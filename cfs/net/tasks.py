@@ -1,12 +1,12 @@
-"""Tasks that work together on one thing: what one of them raises is what the caller sees.
+"""Concurrent tasks that raise a single error instead of an ExceptionGroup.
 
-A trio nursery wraps whatever its tasks raise in an ExceptionGroup, which `except CfsError` does not
-catch: a refusal that a client could wait out would turn into a bug of the server. So whoever fans
-out within an operation does it here; a nursery itself is for what runs until it is cancelled.
+A trio nursery wraps errors in an ExceptionGroup, which `except CfsError` does not catch, so a
+retryable refusal would become an internal server error. Use this module to fan out within an
+operation, and a plain nursery for tasks that run until cancelled.
 
-An error refers to the frames that it passed, and those to the buffers they work on. So nothing here
-that such a frame refers to still refers to the error once it is raised: that would be a cycle, and
-hold megabytes until Python's collector comes.
+An error references the frames it passed through, and they reference their buffers. No frame here
+keeps a reference to an error after raising it, because that cycle would hold megabytes until the
+garbage collector runs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ async def run_all(
     failures: list[CfsError] = []
     limiter = trio.CapacityLimiter(at_once)
 
-    async def one(item: _Item) -> None:
+    async def run_one(item: _Item) -> None:
         async with limiter:
             try:
                 await function(item)
@@ -40,7 +40,7 @@ async def run_all(
 
     async with open_tasks() as tasks:
         for item in items:
-            tasks.start_soon(one, item)
+            tasks.start_soon(run_one, item)
     if failures:
         del failures[1:]
         raise failures.pop()
@@ -64,22 +64,22 @@ def try_start(
 
 @asynccontextmanager
 async def open_tasks() -> AsyncIterator[trio.Nursery]:
-    """Give a nursery that raises the one failure that matters, not a group.
+    """Open a nursery that raises the most significant error instead of a group.
 
     A final error comes before a `Retryable` one. Anything but a CfsError is a
     bug and stays a group.
     """
-    telling: list[BaseException] = []
+    failures: list[BaseException] = []
     try:
         async with trio.open_nursery() as nursery:
             yield nursery
     except BaseExceptionGroup as group:
-        telling.append(_telling(group))
-    if telling:  # raised in the handler it would have the group, and so itself, for its context
-        raise telling.pop() from None
+        failures.append(_most_significant(group))
+    if failures:  # raised inside `except`, it would reference itself through its context
+        raise failures.pop() from None
 
 
-def _telling(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _most_significant(group: BaseExceptionGroup[BaseException]) -> BaseException:
     leaves = list(_leaves(group))
     cancelled = group.subgroup(trio.Cancelled)
     errors = [leaf for leaf in leaves if isinstance(leaf, CfsError)]
@@ -92,8 +92,8 @@ def _telling(group: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> Iterator[BaseException]:
-    for one in group.exceptions:
-        if isinstance(one, BaseExceptionGroup):
-            yield from _leaves(one)
+    for error in group.exceptions:
+        if isinstance(error, BaseExceptionGroup):
+            yield from _leaves(error)
         else:
-            yield one
+            yield error

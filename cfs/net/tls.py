@@ -1,19 +1,17 @@
-"""TLS 1.3, mutual: the transport between processes, over non-blocking `ssl.SSLSocket`s.
+"""The mutual TLS 1.3 transport between processes, over non-blocking `ssl.SSLSocket`s.
 
-The peer is whoever its certificate says (`cfs.net.certificates`), of our cluster, or the connection
-does not come about. A handshake has 5 s and a task of its own; at most `HANDSHAKES_MAX` run at
-once, and beyond that the oldest is dropped of the host that has most, so that peers that hang cost
-nothing.
+A peer is identified by its certificate (`cfs.net.certificates`), which must belong to this cluster.
+Each handshake has its own task and a 5 s timeout. Above `HANDSHAKES_MAX` concurrent handshakes, the
+oldest one from the host with the most is dropped, so hanging peers cannot block others.
 
-A connection ends with the certificate that the peer showed: at its date, counted from the handshake
-by the monotonic clock, and when its authority is trusted no more. Who has renewed connects again. A
-client that has not, though it runs, has `DISTRUSTED_S` for it on the connection that it has.
+A connection closes when the peer's certificate expires, measured from the handshake on the
+monotonic clock, or when its CA is no longer trusted. A peer that has renewed reconnects. A running
+client that has not yet renewed gets `DISTRUSTED_S` to do so on its existing connection.
 
-Dates of certificates are judged here, not by OpenSSL. One that is not valid yet is as good as any:
-its issuer's clock was ahead. What one is worth that has ended, `standing` says: nothing, unless the
-transport was made otherwise (`cfs.fs.membership.member_transport`). A server refuses such a
-caller; who connects takes note only (`peer_lapsed`), and `cfs.net.pool` refuses the server once
-both clocks are known.
+Certificate dates are checked here, not by OpenSSL. A certificate that is not yet valid is accepted,
+since its issuer's clock was ahead. `standing` decides what an expired certificate allows; by
+default nothing (but see `cfs.fs.membership.member_transport`). A server refuses such a caller. A
+client only sets `peer_lapsed`, and `cfs.net.pool` refuses the server once both clocks are known.
 
 The sockets are driven directly because that is fastest: 2.1 GB/s one way at 0.5 s of CPU per GiB on
 each side, against 1.4 to 1.8 GB/s at 0.55 to 0.65 s through memory BIOs, and 0.85 GB/s at 0.8 and
@@ -47,10 +45,13 @@ from cfs.net.system import SystemClock
 from cfs.net.tasks import open_tasks
 
 REACH_LIMIT_S = 2.0
-"""The other machine's kernel takes a connection in this time, however busy its processes are: else
-the link is cut, and a new attempt is sooner heard than the next repetition of this one."""
+"""TCP connect timeout.
+
+The remote kernel accepts within this time however busy its processes are. Otherwise the link is
+down, and a new attempt gets through sooner than the next SYN retransmission.
+"""
 APART_S = 0.25
-"""Between attempts at several addresses of one host, as RFC 8305 has it."""
+"""Delay between connection attempts to a host's addresses (RFC 8305)."""
 HANDSHAKE_LIMIT_S = 5.0
 HANDSHAKES_MAX = 256
 BACKLOG = 512
@@ -60,34 +61,34 @@ RECORDS_PER_TURN = 16
 PIECE_BYTES = 256 << 10
 """Let other tasks run after so many bytes sent: about 0.1 ms; a piece is one call of OpenSSL."""
 USER_TIMEOUT_MS = 20_000
-"""Unacknowledged bytes end a connection: the kernel's belt to the ping's braces."""
-FAREWELL_S = 1.0
+"""TCP_USER_TIMEOUT: the kernel's backstop for the RPC keepalive."""
+REFUSAL_LINGER_S = 1.0
 """How long the holder of an expired token may take to read why it is refused."""
 DISTRUSTED_S = 30.0
-"""Clients look every 2 s whether the authority has changed; their machines may be busy."""
+"""Time for a client to renew after its CA is retired; it polls every 2 s but may be busy."""
 _ENROL = "enrol"
 _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
 
 
 class Standing(enum.Enum):
-    """What a certificate is worth that has ended."""
+    """The access that an expired certificate still grants."""
 
     REFUSED = enum.auto()
     RETURNING = enum.auto()
-    """Its holder may ask for a new one, and nothing else (`cfs.net.serving`)."""
+    """The holder may only renew the certificate (`cfs.net.serving`)."""
     MEMBER = enum.auto()
-    """As much as before."""
+    """The holder keeps full access."""
 
 
 class TlsConnection:
     """One authenticated stream. One task may send while another receives."""
 
     def __init__(self, sock: ssl.SSLSocket, cluster_id: bytes, now_ms: int = 0) -> None:
-        """Take a socket whose handshake is done, at a wall time. Raises Refused."""
+        """Wrap a socket whose handshake finished at wall time `now_ms`. Raises Refused."""
         certificate = sock.getpeercert(binary_form=True)
         if certificate is None:
-            raise Refused("the peer showed no certificate")
+            raise Refused("the peer presented no certificate")
         subject = subject_of(certificate)
         if subject.cluster_id != cluster_id:
             raise Refused(
@@ -98,11 +99,11 @@ class TlsConnection:
         self.peer_serial = subject.serial
         self.peer_subject = subject
         self.peer_distrusted = False
-        """The authority that signed the peer's certificate has been retired since."""
+        """Whether the CA of the peer's certificate was retired after the handshake."""
         self._certificate = certificate
-        self._until = trio.CancelScope()
+        self._expiry_scope = trio.CancelScope()
         self.peer_lapsed = False
-        """The peer's certificate had ended when this connection was made."""
+        """Whether the peer's certificate had already expired at the handshake."""
         self.now_ms = now_ms
         self._sock = sock
         self._closed = False
@@ -110,29 +111,34 @@ class TlsConnection:
         self._drained = True
 
     def served(self) -> trio.CancelScope:
-        """Give the scope to serve this connection in: it ends with the peer's certificate.
+        """Return a cancel scope that expires with the peer's certificate.
 
-        One that had ended at the handshake, and was let in all the same, counts for ever.
+        A peer that was admitted with an expired certificate gets no deadline.
         """
         left_s = self.peer_subject.not_after_s - self.now_ms / 1000
-        self._until.deadline = trio.current_time() + left_s if left_s >= 0 else math.inf
-        return self._until
+        self._expiry_scope.deadline = trio.current_time() + left_s if left_s >= 0 else math.inf
+        return self._expiry_scope
 
     def judge(self, authorities: Sequence[bytes]) -> bool:
-        """End the connection, or soon, unless one of these (PEM) signed the peer's certificate."""
+        """Close the connection unless one of these CAs (PEM) signed the peer's certificate.
+
+        Clients get a grace period. Returns False if the peer has just become distrusted.
+        """
         if self.peer_distrusted or is_signed_by(self._certificate, authorities):
             return True
         self.peer_distrusted = True
         if self.peer_role in _CLIENTS:
-            self._until.deadline = min(self._until.deadline, trio.current_time() + DISTRUSTED_S)
+            self._expiry_scope.deadline = min(
+                self._expiry_scope.deadline, trio.current_time() + DISTRUSTED_S
+            )
         else:
             self.close()
         return False
 
     def send_now(self, part: bytes | bytearray | memoryview) -> int:
-        """Send what the socket takes at once; give how many bytes. Raises Unavailable.
+        """Send as much as fits without blocking and return the count. Raises Unavailable.
 
-        What was not taken must be offered again, not shortened: OpenSSL may have begun it.
+        The remainder must be passed again in full, because OpenSSL may have started on it.
         """
         sent = 0
         total = len(part)
@@ -173,29 +179,29 @@ class TlsConnection:
             self._turns = 0
             await trio.lowlevel.checkpoint()
         read = cast("Callable[[int, memoryview], int]", self._sock.read)
-        size, have = len(buffer), 0
+        size, filled = len(buffer), 0
         try:
             if self._drained and not self._sock.pending():
                 # A short record was the last one: the next is most likely still on its way.
                 await trio.lowlevel.wait_readable(self._sock)
             while True:
                 try:
-                    while have < size and self._turns < RECORDS_PER_TURN:
-                        count = read(size - have, buffer[have:])
-                        have += count
+                    while filled < size and self._turns < RECORDS_PER_TURN:
+                        count = read(size - filled, buffer[filled:])
+                        filled += count
                         self._turns += 1
-                        self._drained = count < RECORD_BYTES and have < size
+                        self._drained = count < RECORD_BYTES and filled < size
                         if self._drained:
                             break
                 except ssl.SSLWantReadError:
-                    if not have:
+                    if not filled:
                         await trio.lowlevel.wait_readable(self._sock)
                         continue
                     self._drained = True
-                return have
+                return filled
         except (OSError, ValueError, trio.ClosedResourceError) as error:
-            if have:  # the next call fails again
-                return have
+            if filled:  # the next call fails again
+                return filled
             raise self._failure(error) from None
 
     def close(self) -> None:
@@ -213,17 +219,17 @@ class TlsConnection:
 
 
 class TlsListener:
-    """Accepts, shakes hands, hands over."""
+    """Accepts connections, performs their TLS handshakes and passes them to a handler."""
 
     def __init__(self, sock: socket.socket, transport: TlsTransport) -> None:
         self._sock = sock
         self._transport = transport
         self._handshakes: dict[trio.CancelScope, str] = {}
-        """Under way, the oldest first, and from which host."""
+        """Handshakes in progress, oldest first, with their remote hosts."""
 
     @property
     def port(self) -> int:
-        """The port bound."""
+        """The bound port."""
         return cast("int", self._sock.getsockname()[1])
 
     async def serve(self, handler: Callable[[Connection], object]) -> None:
@@ -240,13 +246,13 @@ class TlsListener:
                         if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
                             await trio.sleep(0.1)  # until others close; the backlog waits
                     else:
-                        nursery.start_soon(self._one, handler, sock, str(address[0]))
+                        nursery.start_soon(self._serve_connection, handler, sock, str(address[0]))
                         await trio.lowlevel.checkpoint()
         finally:
             trio.lowlevel.notify_closing(self._sock)
             self._sock.close()
 
-    async def _one(
+    async def _serve_connection(
         self, handler: Callable[[Connection], object], sock: socket.socket, host: str
     ) -> None:
         connection = await self._accepted(sock, host)
@@ -260,15 +266,15 @@ class TlsListener:
         finally:
             connection.close()
 
-    def _crowded_out(self) -> trio.CancelScope:
-        """Choose a handshake to drop: the oldest of the host that has most under way."""
+    def _handshake_to_drop(self) -> trio.CancelScope:
+        """Choose a handshake to drop: the oldest from the host with the most in progress."""
         counts = Counter(self._handshakes.values())
         return max(self._handshakes, key=lambda scope: counts[self._handshakes[scope]])
 
     async def _accepted(self, sock: socket.socket, host: str) -> TlsConnection | None:
         counters = self._transport.counters
         if len(self._handshakes) >= HANDSHAKES_MAX:
-            self._crowded_out().cancel()
+            self._handshake_to_drop().cancel()
             counters.add("handshake_crowded")
         connection = None
         scope = trio.CancelScope(deadline=trio.current_time() + HANDSHAKE_LIMIT_S)
@@ -288,9 +294,9 @@ class TlsListener:
 
 
 class TlsTransport:
-    """Connects and listens as one identity, which may be replaced while it runs.
+    """A TLS transport whose identity can be replaced while it runs.
 
-    `standing` judges peers whose certificate has ended.
+    `standing` decides the access of peers with an expired certificate.
     """
 
     def __init__(
@@ -304,16 +310,16 @@ class TlsTransport:
         self.counters = counters or Counters()
         self.clock = clock or SystemClock()
         self._standing = standing
-        self._as_lapsed: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
+        self._opened_while_expired: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
         self._open: weakref.WeakSet[TlsConnection] = weakref.WeakSet()
         self._authorities: tuple[bytes, ...] = ()
         self.reload(identity)
 
     def reload(self, identity: Identity) -> None:
-        """Use a renewed identity for every handshake from now on.
+        """Use a renewed identity for all future handshakes.
 
-        Connections made with one that had ended are closed: on them only little is allowed. So are
-        those of peers whose authority is trusted no more.
+        Closes connections opened with an expired identity, which have restricted access, and those
+        of peers whose CA is no longer trusted.
         """
         authorities = identity.authorities
         if self._authorities and authorities != self._authorities:
@@ -321,9 +327,9 @@ class TlsTransport:
                 if not connection.judge(authorities):
                     self.counters.add("connection_distrusted")
         self._authorities = authorities
-        for connection in list(self._as_lapsed):
+        for connection in list(self._opened_while_expired):
             connection.close()
-        self._as_lapsed.clear()
+        self._opened_while_expired.clear()
         self.subject = identity.subject
         self._cluster_id = identity.subject.cluster_id
         self._client = identity.context(server=False)
@@ -335,8 +341,8 @@ class TlsTransport:
         try:
             sock = await _reach(await _resolve(host, port))
         except OSError as error:
-            said = errno.errorcode.get(error.errno or 0) or error.strerror or error
-            raise Unavailable(f"{host}:{port}: {said}") from None
+            reason = errno.errorcode.get(error.errno or 0) or error.strerror or error
+            raise Unavailable(f"{host}:{port}: {reason}") from None
         try:
             return await self.authenticate(sock, server=False)
         except Refused as error:
@@ -362,7 +368,7 @@ class TlsTransport:
         return TlsListener(sock, self)
 
     async def authenticate(self, sock: socket.socket, *, server: bool) -> TlsConnection:
-        """Shake hands on a connected socket. Raises Refused, Unavailable; then it is closed."""
+        """Perform the TLS handshake. On Refused or Unavailable the socket is closed."""
         secured: socket.socket = sock
         try:
             sock.setblocking(False)
@@ -389,40 +395,43 @@ class TlsTransport:
             raise
 
     async def _admitted(self, sock: ssl.SSLSocket, *, server: bool) -> TlsConnection:
-        """Make the connection, unless its peer is not let in: then raise Refused."""
+        """Return the connection if its peer is admitted; otherwise raise Refused."""
         connection = TlsConnection(sock, self._cluster_id, self.clock.time_ns() // 1_000_000)
-        refusal = self._judge_dates(connection, server=server)
+        refusal = self._check_expiry(connection, server=server)
         if refusal is None:
             self._open.add(connection)
             return connection
         if connection.peer_role == _ENROL:
-            await _tell(sock, refusal)
+            await _send_refusal(sock, refusal)
         raise refusal
 
-    def _judge_dates(self, connection: TlsConnection, *, server: bool) -> Refused | None:
-        """Note whose certificate has ended; say why a caller is not let in."""
+    def _check_expiry(self, connection: TlsConnection, *, server: bool) -> Refused | None:
+        """Record which side's certificate has expired; return the refusal for a caller, if any."""
         now_s = connection.now_ms / 1000
         subject = connection.peer_subject
-        among_metas = self.subject.role == subject.role == _META  # they do not mind
+        # Metadata nodes accept each other's expired certificates.
+        among_metas = self.subject.role == subject.role == _META
         if not server and self.subject.ended(now_s) and not among_metas:
-            self._as_lapsed.add(connection)
+            self._opened_while_expired.add(connection)
         standing = self._standing(subject) if subject.ended(now_s) else Standing.MEMBER
         connection.peer_lapsed = standing != Standing.MEMBER
         if not server or standing != Standing.REFUSED:
             return None
-        ended, now = moment(subject.not_after_s * 1000), moment(connection.now_ms)
+        expiry, now = moment(subject.not_after_s * 1000), moment(connection.now_ms)
         if subject.role != _ENROL:
-            return Refused(f"the certificate of {subject.role} {subject.name} ended {ended}")
+            return Refused(f"the certificate of {subject.role} {subject.name} expired {expiry}")
         return Refused(
-            f"this token has expired: it was good until {ended}, and the cluster's clock says "
-            f"{now}; make a new one with cfs node token",
+            (
+                f"this token has expired: it was valid until {expiry}, and the cluster's "
+                f"clock says {now}; create a new one with cfs node token"
+            ),
             reason="token",
             now_ms=connection.now_ms,
         )
 
 
 async def shake_hands(sock: ssl.SSLSocket) -> None:
-    """Carry out the handshake of a socket that does not block. Raises OSError."""
+    """Perform the TLS handshake on a non-blocking socket. Raises OSError."""
     while True:
         try:
             sock.do_handshake()
@@ -434,9 +443,9 @@ async def shake_hands(sock: ssl.SSLSocket) -> None:
             return
 
 
-async def _tell(sock: ssl.SSLSocket, refusal: Refused) -> None:
-    """Say why, and wait until it was read: closing at once could throw it away."""
-    with contextlib.suppress(OSError), trio.move_on_after(FAREWELL_S):
+async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
+    """Send a refusal and wait for the peer to close; closing first could discard it."""
+    with contextlib.suppress(OSError), trio.move_on_after(REFUSAL_LINGER_S):
         sock.write(encode(Kind.ERROR, refusal.to_wire()))
         while True:
             try:
@@ -447,19 +456,19 @@ async def _tell(sock: ssl.SSLSocket, refusal: Refused) -> None:
 
 
 _Address = tuple[int, tuple[str, int]]
-"""Family, and what a socket of it connects to."""
+"""An address family and a socket address."""
 
 
 async def _resolve(host: str, port: int) -> list[_Address]:
-    """Give every address, the system's choice first; names are looked up in a thread."""
+    """Resolve a host to its addresses in order of preference; DNS runs in a thread."""
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, host)
         except OSError:
             continue
         return [(family, (host, port))]
-    found = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return [(family, cast("tuple[str, int]", address)) for family, *_, address in found]
+    resolved = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    return [(family, cast("tuple[str, int]", address)) for family, *_, address in resolved]
 
 
 async def _reach(addresses: list[_Address]) -> socket.socket:
@@ -470,22 +479,22 @@ async def _reach(addresses: list[_Address]) -> socket.socket:
     reached: list[socket.socket] = []
     failures: list[OSError] = []
 
-    async def attempt(address: _Address, over: trio.Event) -> None:
+    async def attempt(address: _Address, failed: trio.Event) -> None:
         try:
             reached.append(await _connected(*address))
         except OSError as error:
             failures.append(error)
-            over.set()
+            failed.set()
         else:
             tasks.cancel_scope.cancel()
 
     try:
         async with open_tasks() as tasks:
             for address in addresses:
-                over = trio.Event()
-                tasks.start_soon(attempt, address, over)
+                failed = trio.Event()
+                tasks.start_soon(attempt, address, failed)
                 with trio.move_on_after(APART_S):
-                    await over.wait()
+                    await failed.wait()
         if not reached:
             raise failures[0]
         return reached.pop(0)
@@ -495,7 +504,7 @@ async def _reach(addresses: list[_Address]) -> socket.socket:
 
 
 async def _connected(family: int, address: tuple[str, int]) -> socket.socket:
-    """Give a connected socket, not blocking. Raises OSError."""
+    """Return a connected non-blocking socket. Raises OSError."""
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setblocking(False)

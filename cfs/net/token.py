@@ -1,20 +1,21 @@
-"""The token: the text an operator copies to a machine that is to join. Owns the format.
+"""The format of join tokens, which an operator copies to a new machine.
 
-`cfs1.` and then base64url, without padding, of a msgpack array
+A token is `cfs1.` followed by the unpadded base64url of a msgpack array
 
     [version, cluster_id, role, token_id, addresses, ca_bundle, certificate, key, checksum]
 
-`addresses` are `[host, port]` of meta nodes; `certificate` and `key` are a short-lived identity of
-role `enrol`, so that even the first word is spoken over mutual TLS; `role` is what the holder may
-become. The checksum is the CRC-32C of the other fields' msgpack: a token cut in copying is told
-from a wrong one. A token is a secret until it is used or expires.
+`addresses` are `[host, port]` of metadata nodes. `certificate` and `key` are a short-lived identity
+of role `enrol`, so that even the first contact uses mutual TLS. `role` is the role that the holder
+may join as. The checksum is the CRC-32C of the other fields' msgpack, which distinguishes a
+truncated token from a wrong one. A token is secret until it is used or expires.
 
-A machine that joins with several roles needs a token for each. One text holds them: `cfs2.`, then
-base64url of the zlib stream of a msgpack array of tokens, each the bytes above. They share so much
-that the text is hardly longer than one token's: a terminal takes it as one line.
+A machine needs one token per role. They are combined as `cfs2.` followed by the base64url of the
+zlib stream of a msgpack array of packed tokens. Tokens share so much that the result is barely
+longer than one, and fits a terminal's input line.
 
-A token of a later version begins with the version and ends with the checksum, too; a later text is
-`cfs`, its number, a dot and the base64url of a zlib stream. So both are told from damaged ones.
+To be distinguishable from damage, a later token version must also start with the version and end
+with the checksum, and a later text format must be `cfs`, its number, a dot and the base64url of a
+zlib stream.
 """
 
 from __future__ import annotations
@@ -37,16 +38,16 @@ from cfs.net.ports import Entropy
 PREFIX = "cfs1."
 SEVERAL_PREFIX = "cfs2."
 SEVERAL_BYTES_MAX = 1 << 20
-"""Of the tokens in one text, unpacked."""
+"""Limit on the decompressed size of a multi-role token."""
 TOKEN_VALID_S = 86_400
 TOKEN_ID_BYTES = 16
 _FORMAT = Format("the token", "the machine does not join")
 _VERSION = _FORMAT.version
-DAMAGED = "the token is damaged: copy it again, whole"
+DAMAGED = "the token is damaged: copy it again in full"
 
 
 class Token(NamedTuple):
-    """What a token says."""
+    """The decoded contents of a join token."""
 
     cluster_id: bytes
     role: str
@@ -56,15 +57,15 @@ class Token(NamedTuple):
 
     @property
     def expires_s(self) -> int:
-        """Wall time at which its certificate, and so the token, ends."""
+        """The wall time at which the token's certificate, and so the token, expires."""
         return self.identity.subject.not_after_s
 
     def encode(self) -> str:
-        """Give the text."""
+        """Return the token as text."""
         return PREFIX + _text(self.pack())
 
     def pack(self) -> bytes:
-        """Give the bytes that the text stands for."""
+        """Return the token as msgpack bytes with a checksum."""
         fields = (
             _VERSION, self.cluster_id, self.role, self.token_id, self.addresses,
             self.identity.ca_bundle, self.identity.certificate, self.identity.key,
@@ -85,9 +86,9 @@ def issue_token(
     entropy: Entropy,
     valid_s: int = TOKEN_VALID_S,
 ) -> Token:
-    """Make a token with which one machine may join as `role`, until `valid_s` from now.
+    """Create a token that lets one machine join as `role` within `valid_s`.
 
-    The certificate's name is the token's id in hex: who enrols is known by what it enrols with.
+    The certificate's name is the token id in hex, so the connection identifies the token.
     """
     token_id = entropy.random_bytes(TOKEN_ID_BYTES)
     key = new_key()
@@ -99,7 +100,7 @@ def issue_token(
 
 
 def encode_tokens(tokens: Sequence[Token]) -> str:
-    """Give one text for all; that of one token is its own."""
+    """Encode one or more tokens as a single string."""
     if len(tokens) == 1:
         return tokens[0].encode()
     packed = msgspec.msgpack.encode([token.pack() for token in tokens])
@@ -107,7 +108,7 @@ def encode_tokens(tokens: Sequence[Token]) -> str:
 
 
 def decode_tokens(text: str) -> tuple[Token, ...]:
-    """Read a text that holds one token or several. Raises Malformed, Newer, saying what to do."""
+    """Decode a string that holds one or more tokens. Raises Malformed or Newer."""
     text = "".join(text.split())
     if not text.startswith(SEVERAL_PREFIX):
         return (decode_token(text),)
@@ -115,14 +116,14 @@ def decode_tokens(text: str) -> tuple[Token, ...]:
 
 
 def decode_token(text: str) -> Token:
-    """Read a token. Raises Malformed, Newer, saying what to do."""
+    """Decode a single token. Raises Malformed or Newer."""
     text = "".join(text.split())
     if text.startswith(SEVERAL_PREFIX):
         raise Malformed("this token is for several roles; use it with 'cfs node join'")
     if not text.startswith(PREFIX):
         if numbered := re.fullmatch(r"cfs(\d{1,9})\.([\w-]+)", text):
-            raise _of_number(int(numbered[1]), numbered[2])
-        raise Malformed(f"this is no token: one starts with {PREFIX} or {SEVERAL_PREFIX}")
+            raise _unknown_prefix_error(int(numbered[1]), numbered[2])
+        raise Malformed(f"this is not a token: a token starts with {PREFIX} or {SEVERAL_PREFIX}")
     try:
         packed = _bytes(text[len(PREFIX) :])
     except ValueError:
@@ -130,8 +131,8 @@ def decode_token(text: str) -> Token:
     return _unpack(packed)
 
 
-def _of_number(number: int, body: str) -> CfsError:
-    """Say what is wrong with a text whose number is none of ours: it is later, or damaged."""
+def _unknown_prefix_error(number: int, body: str) -> CfsError:
+    """Return the error for an unknown token prefix: a newer format, or damage."""
     try:
         packed = _inflated(body)
     except Malformed as damaged:
@@ -144,12 +145,12 @@ def _of_number(number: int, body: str) -> CfsError:
 
 
 def _inflated(body: str) -> bytes:
-    unpacking = zlib.decompressobj()
+    decompressor = zlib.decompressobj()
     try:
-        packed = unpacking.decompress(_bytes(body), SEVERAL_BYTES_MAX)
+        packed = decompressor.decompress(_bytes(body), SEVERAL_BYTES_MAX)
     except (zlib.error, ValueError):
         raise Malformed(DAMAGED) from None
-    if not unpacking.eof or unpacking.unused_data:
+    if not decompressor.eof or decompressor.unused_data:
         raise Malformed(DAMAGED)
     return packed
 

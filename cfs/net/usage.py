@@ -1,10 +1,10 @@
-"""Who asks this process for what, how much, and how long it takes: the last seconds, bounded.
+"""Request counts, bytes and latency of this process over the last few seconds.
 
-And, by method only, since the process started.
+Totals since startup are kept by method only.
 
-Two windows of `WINDOW_S`: the one that fills and the one before it. In each a dimension (`method`,
-`client`, `user`, `directory`) has at most `KEYS_MAX` keys; what comes beyond counts as "others".
-Costs some two microseconds a request.
+There are two windows of `WINDOW_S`, the current and the previous. In each, a dimension (`method`,
+`client`, `user`, `directory`) has at most `KEYS_MAX` keys, and further keys count as "others". The
+cost is about two microseconds per request.
 """
 
 from __future__ import annotations
@@ -28,20 +28,20 @@ _Counts = dict[tuple[str, str], list[float]]
 
 
 class Usage:
-    """The counters of one process."""
+    """The request statistics of one process."""
 
     def __init__(self) -> None:
-        self._filling: _Counts = {}
-        self._before: _Counts = {}
+        self._current: _Counts = {}
+        self._previous: _Counts = {}
         self._sizes: dict[str, int] = {}
         self._began = -WINDOW_S
         self.answered: dict[str, Histogram] = {}
-        """By method."""
+        """Latency histograms by method."""
         self.received_bytes = 0
         self.sent_bytes = 0
 
     def wrap(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
-        """Give handlers that are counted, and one for `node.usage`."""
+        """Return the handlers wrapped with metering, plus a handler for `node.usage`."""
         counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
         return {**counted, "node.usage": self._report}
 
@@ -53,7 +53,7 @@ class Usage:
             answer = handler(context, request, payload)
             if inspect.isawaitable(answer):
                 return self._timed(name, context, request, payload, answer, began)
-            self._note(name, context, request, payload, answer, began)
+            self._record(name, context, request, payload, answer, began)
             return answer
 
         return counted
@@ -62,60 +62,66 @@ class Usage:
         self, name: str, context: Context, request: Any, payload: Any, answer: Awaitable[Any],
         began: float,
     ) -> Any:  # fmt: skip
-        given = None
+        result = None
         try:
-            given = await answer
+            result = await answer
         finally:
-            self._note(name, context, request, payload, given, began)
-        return given
+            self._record(name, context, request, payload, result, began)
+        return result
 
-    def _note(
+    def _record(
         self, name: str, context: Context, request: Any, payload: Any, answer: Any, began: float
     ) -> None:
         now = trio.current_time()
         if now - self._began >= WINDOW_S:
             fresh = now - self._began < 2 * WINDOW_S
-            self._before = self._filling if fresh else {}
-            self._filling, self._sizes, self._began = {}, {}, now
-        took = now - began
-        came = len(payload) if payload else 0
-        went = len(answer[1]) if isinstance(answer, tuple) else 0
-        self.answered[name].observe(took)
-        self.received_bytes += came
-        self.sent_bytes += went
-        self._add("method", name, came, went, took)
+            self._previous = self._current if fresh else {}
+            self._current, self._sizes, self._began = {}, {}, now
+        elapsed_s = now - began
+        received = len(payload) if payload else 0
+        sent = len(answer[1]) if isinstance(answer, tuple) else 0
+        self.answered[name].observe(elapsed_s)
+        self.received_bytes += received
+        self.sent_bytes += sent
+        self._add("method", name, received, sent, elapsed_s)
         peer = getattr(context, "peer", None)
         if peer is not None:
-            self._add("client", peer.name, came, went, took)
-        if not (about := _about(request)):
+            self._add("client", peer.name, received, sent, elapsed_s)
+        if not (operations := _operations(request)):
             return
         for dimension, key_of in (("user", _user), ("directory", _directory)):
-            keys = Counter(key for one in about if (key := key_of(one)))
+            keys = Counter(key for operation in operations if (key := key_of(operation)))
             for key, count in keys.items():
-                part = count / len(about)
-                self._add(dimension, key, part * came, part * went, part * took, count)
+                part = count / len(operations)
+                self._add(dimension, key, part * received, part * sent, part * elapsed_s, count)
 
     def _add(
-        self, dimension: str, key: str, came: float, went: float, took: float, count: int = 1
+        self,
+        dimension: str,
+        key: str,
+        received: float,
+        sent: float,
+        elapsed_s: float,
+        count: int = 1,
     ) -> None:
-        counts = self._filling.get((dimension, key))
+        counts = self._current.get((dimension, key))
         if counts is None:
             size = self._sizes.get(dimension, 0)
             if size >= KEYS_MAX:
                 key = OTHERS
             self._sizes[dimension] = size + 1
-            counts = self._filling.setdefault((dimension, key), [0, 0, 0, 0.0])
+            counts = self._current.setdefault((dimension, key), [0, 0, 0, 0.0])
         counts[0] += count
-        counts[1] += came
-        counts[2] += went
-        counts[3] += took
+        counts[1] += received
+        counts[2] += sent
+        counts[3] += elapsed_s
 
     def _report(self, _context: Context, _request: GetUsage, _payload: Any) -> UsageReply:
         now = trio.current_time()
-        windows = [(self._filling, self._began)] if now - self._began < 2 * WINDOW_S else []
+        windows = [(self._current, self._began)] if now - self._began < 2 * WINDOW_S else []
         covered = min(now - self._began, WINDOW_S) if windows else WINDOW_S
-        if windows and self._before and now - self._began < WINDOW_S:
-            windows.append((self._before, self._began - WINDOW_S))
+        if windows and self._previous and now - self._began < WINDOW_S:
+            windows.append((self._previous, self._began - WINDOW_S))
             covered += WINDOW_S
         rows: _Counts = {}
         for counts, _ in windows:
@@ -133,21 +139,21 @@ class Usage:
         )  # fmt: skip
 
 
-def _about(request: Any) -> Sequence[Any]:
-    """Give the operations on a shard that a request carries, or is."""
+def _operations(request: Any) -> Sequence[Any]:
+    """Return the shard operations in a request, which may be the request itself."""
     if not hasattr(request, "shard"):
         return ()
     return request.ops if hasattr(request, "ops") else (request,)
 
 
 def _user(operation: Any) -> str:
-    """Name the user of an operation that is done on somebody's behalf; root is checked by none."""
+    """Return an operation's uid as text; an operation whose caller is None counts as root."""
     if not hasattr(operation, "caller"):
         return ""
     return str(operation.caller.uid if operation.caller is not None else 0)
 
 
 def _directory(operation: Any) -> str:
-    """Name the directory (or inode) that an operation is about."""
+    """Return the number of the directory or inode that an operation targets, as text."""
     ino = getattr(operation, "parent", 0) or getattr(operation, "ino", 0)
     return str(ino) if ino else ""

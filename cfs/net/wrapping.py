@@ -1,4 +1,4 @@
-"""Wrapping: a secret under a master key, for its purpose only. Owns the format.
+"""Key wrapping: the format of a secret encrypted with the master key.
 
     offset  size  field
          0     1  version  1
@@ -7,8 +7,8 @@
         29     n  secret   encrypted
 
 The purpose (`volume-key/3`, `authority-key`) is the associated data: a wrapped secret that is put
-in another one's place does not open. A later version keeps nonce, tag and cipher, and has its
-number (one byte) before the purpose in the associated data: so it is told from a damaged one.
+in another one's place fails to decrypt. A later version keeps nonce, tag and cipher, and has its
+number (one byte) before the purpose in the associated data, which distinguishes it from damage.
 Not for the data path: that is `cfs.core.data`.
 """
 
@@ -29,20 +29,20 @@ _HEADER_BYTES = 1 + _NONCE_BYTES + _TAG_BYTES
 
 
 def wrap(master_key: bytes, secret: bytes, *, purpose: str, entropy: Entropy) -> bytes:
-    """Give `secret` wrapped for `purpose`."""
+    """Encrypt `secret` with the master key, bound to `purpose`."""
     assert len(master_key) == MASTER_KEY_BYTES
     nonce = entropy.random_bytes(_NONCE_BYTES)
     cipher = AES.new(master_key, AES.MODE_GCM, nonce=nonce, mac_len=_TAG_BYTES)
     cipher.update(purpose.encode())
-    sealed, tag = cipher.encrypt_and_digest(secret)
-    return bytes([_VERSION]) + nonce + tag + sealed
+    ciphertext, tag = cipher.encrypt_and_digest(secret)
+    return bytes([_VERSION]) + nonce + tag + ciphertext
 
 
 def unwrap(master_key: bytes, wrapped: bytes, *, purpose: str) -> bytes:
-    """Give the secret. Raises Newer; Corrupt unless key, purpose and bytes are those of `wrap`."""
+    """Decrypt a wrapped secret. Raises Newer, or Corrupt for a wrong key, purpose or data."""
     assert len(master_key) == MASTER_KEY_BYTES
     if len(wrapped) < _HEADER_BYTES:
-        raise Corrupt(f"the wrapped {purpose} is cut: restore the right one")
+        raise Corrupt(f"the wrapped {purpose} is truncated: restore an intact copy")
     version = wrapped[0]
     nonce, tag = wrapped[1 : 1 + _NONCE_BYTES], wrapped[1 + _NONCE_BYTES : _HEADER_BYTES]
     cipher = AES.new(master_key, AES.MODE_GCM, nonce=nonce, mac_len=_TAG_BYTES)
@@ -51,8 +51,8 @@ def unwrap(master_key: bytes, wrapped: bytes, *, purpose: str) -> bytes:
         secret = cipher.decrypt_and_verify(wrapped[_HEADER_BYTES:], tag)
     except ValueError:
         raise Corrupt(
-            f"the wrapped {purpose} does not open: wrong master key or damage; restore "
-            "the right one"
+            f"the wrapped {purpose} cannot be decrypted: wrong master key or damage; "
+            "restore the right one"
         ) from None
     if version != _VERSION:
         raise _FORMAT.later(version, f"the wrapped {purpose}")

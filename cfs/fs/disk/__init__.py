@@ -1,8 +1,9 @@
-"""Directories of append-mostly files: the one way product code touches a disk.
+"""Directories of append-mostly files: the only way product code accesses a disk.
 
-port     what a directory and a file can do
-real     on Linux, by system calls
-reserve  blocks allocated ahead of a growing file
-whole    small files, whole or not at all
-memory   the twin: crashes, tears, fails, fills up, flips bits
+port     the directory and file interfaces
+real     the Linux implementation
+reserve  preallocates blocks ahead of a growing file
+whole    writes small files atomically
+advice   explains disk errors to the operator
+memory   an in-memory implementation with crashes, torn writes, errors and bit flips
 """

@@ -1,18 +1,18 @@
-"""The memory twin of the disk port, with the ways a disk can fail.
+"""An in-memory disk with fault injection, for tests.
 
-Decides what survives a power loss: everything up to the last `sync` of a file (its bytes) and of
-the directory (its names). Operations after it are kept in order; `crash` drops them all, or with
-`chance` keeps a prefix of them chosen by it, the last one torn at a byte, its pages kept or zeroed
-one by one (a file system may extend a file before the data arrives). Handles opened before a
-crash are dead (EBADF).
+A power loss preserves everything up to the last `sync` of a file (its bytes) and of the directory
+(its entries). Later operations are recorded in order. `crash` drops them all or, with `chance`,
+keeps a random prefix. The last write is then torn at a byte, and each of its pages is kept or
+zeroed (a file system may extend a file before the data arrives). Handles opened before a crash
+raise EBADF.
 
-A `sync` that fails behaves as Linux does (see the port): the bytes it should have written never
-reach the disk, nor does any later sync say so, but they are read until `forget` or a crash; where
-they should be the disk has zeroes. With `spares` some of their pages were written all the same.
+A failed `sync` behaves as on Linux (see `port`): its bytes never reach the disk and no later sync
+reports that, but they stay readable until `forget` or a crash. The disk has zeroes in their place.
+With `spares`, some of their pages are written anyway.
 
-Faults: `fail` makes the nth next call raise, once or from then on; `fail_sync` the next sync of a
-file that has something to write; `capacity` bounds the blocks
-(a call that does not fit writes what fits, then raises ENOSPC); `flip` damages a stored bit.
+Faults: `fail` makes the nth next call raise, once or permanently. `fail_sync` fails the next sync
+of a dirty file. `capacity` limits the blocks (a write that does not fit is partial, then raises
+ENOSPC). `flip` corrupts a stored bit.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import NamedTuple
 BLOCK = 4096
 
 Chance = Callable[[int], int]
-"""Give a number in `[0, n)`; the caller seeds it."""
+"""A random source that returns a number in `[0, n)`; the caller seeds it."""
 
 
 class _Write(NamedTuple):
@@ -33,11 +33,11 @@ class _Write(NamedTuple):
     data: bytes
 
 
-_Number = tuple[str, int, int]
+_RangeOp = tuple[str, int, int]
 
 
 class _Content:
-    """The bytes of a file: as they read now, as they were at the last sync, what came between."""
+    """A file's current bytes, its bytes at the last sync, and the operations since."""
 
     __slots__ = ("durable", "durable_holes", "holes", "lost", "now", "pending", "reserved")
 
@@ -46,16 +46,16 @@ class _Content:
         self.holes: set[int] = set()
         self.durable = bytearray()
         self.durable_holes: set[int] = set()
-        self.pending: list[_Write | _Number] = []
+        self.pending: list[_Write | _RangeOp] = []
         self.lost = False
-        """Memory has bytes that the disk will never have."""
+        """Whether the cache holds bytes that a failed sync lost."""
         self.reserved = 0
         """Blocks are allocated up to this offset, even beyond the end of the file."""
 
     def allocated(self) -> int:
         return (-(-max(len(self.now), self.reserved) // BLOCK) - len(self.holes)) * BLOCK
 
-    def change(self, operation: _Write | _Number) -> None:
+    def change(self, operation: _Write | _RangeOp) -> None:
         _change(self.now, self.holes, operation)
         self.pending.append(operation)
 
@@ -65,15 +65,15 @@ class _Content:
         self.pending.clear()
 
     def lose(self, spares: Chance | None) -> None:
-        """Give up what a failed sync did not write."""
+        """Zero the pending writes, as a failed sync loses them."""
         self.lost = self.lost or bool(self.pending)
         self.pending = [
-            _Write(one.offset, _holed(one.data, spares)) if isinstance(one, _Write) else one
-            for one in self.pending
+            _Write(op.offset, _zero_pages(op.data, spares)) if isinstance(op, _Write) else op
+            for op in self.pending
         ]
 
     def stored(self) -> tuple[bytearray, set[int]]:
-        """Give the bytes and holes as the disk has them once everything is written back."""
+        """Return the bytes and holes that the disk would hold after writeback."""
         if not self.lost:
             return self.now, self.holes
         data, holes = bytearray(self.durable), set(self.durable_holes)
@@ -82,7 +82,7 @@ class _Content:
         return data, holes
 
     def evict(self) -> None:
-        """Forget what only memory has."""
+        """Drop cached bytes that will never reach the disk."""
         self.now, self.holes = self.stored()
         self.lost = False
 
@@ -122,59 +122,59 @@ class MemoryDirectory:
         self.spares: Chance | None = None
 
     def open(self, name: str, *, create: bool = False) -> MemoryFile:
-        """See the port."""
+        """See `Directory.open`."""
         self.touch()
         content = self._names.get(name)
         if content is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
             content = self._names[name] = _Content()
-            self._named()
+            self._record_entries()
         return MemoryFile(self, content)
 
     def names(self) -> list[str]:
-        """See the port."""
+        """See `Directory.names`."""
         self.touch()
         return sorted(self._names)
 
     def remove(self, name: str) -> None:
-        """See the port."""
+        """See `Directory.remove`."""
         self.touch()
         self._find(name)
         del self._names[name]
-        self._named()
+        self._record_entries()
 
     def rename(self, name: str, new_name: str) -> None:
-        """See the port."""
+        """See `Directory.rename`."""
         self.touch()
         content = self._find(name)
         del self._names[name]
         self._names[new_name] = content
-        self._named()
+        self._record_entries()
 
     def write_whole(self, name: str, data: bytes) -> None:
-        """See the port."""
+        """See `Directory.write_whole`."""
         self.touch()
         content = _Content()
         self.reserve(content, len(data))
         content.change(_Write(0, bytes(data)))
         content.sync()
         self._names[name] = content
-        self._named()
+        self._record_entries()
         self.sync()
 
     def sync(self) -> None:
-        """See the port."""
+        """See `Directory.sync`."""
         self.touch()
         self._durable_names = dict(self._names)
         self._pending.clear()
 
     def device(self) -> str:
-        """See the port."""
+        """See `Directory.device`."""
         return f"memory {id(self):x}"
 
     def usage(self) -> tuple[int, int]:
-        """See the port."""
+        """See `Directory.usage`."""
         self.touch()
         return self.capacity, max(0, self.capacity - self._used())
 
@@ -184,14 +184,14 @@ class MemoryDirectory:
     # --- faults --------------------------------------------------------------------------------
 
     def crash(self, chance: Chance | None = None) -> None:
-        """Lose what was not synced; with `chance` a part of it survives. Ends `fail`."""
+        """Simulate power loss; with `chance`, some unsynced data survives. Clears faults."""
         if chance is not None and self._pending:
             kept = chance(len(self._pending) + 1)
             if kept:
                 self._durable_names = self._pending[kept - 1]
         self._pending.clear()
         self._names = dict(self._durable_names)
-        for content in dict.fromkeys(self._names.values()):  # in order: chance is drawn
+        for content in dict.fromkeys(self._names.values()):  # ordered, for determinism
             content.crash(chance)
         self._durable_names = dict(self._names)
         self.generation += 1
@@ -209,7 +209,7 @@ class MemoryDirectory:
         self._fail_sync = True
 
     def heal(self) -> None:
-        """End `fail` and `fail_sync`."""
+        """Clear the faults set by `fail` and `fail_sync`."""
         self._fail_at = 0
         self._fail_sync = False
 
@@ -234,7 +234,7 @@ class MemoryDirectory:
         content.sync()
 
     def touch(self) -> None:
-        """Count a call and fail it when it is its turn."""
+        """Count a call and raise the injected error if one is due."""
         self.calls += 1
         if self._fail_at and (
             self.calls == self._fail_at or (self._fail_for_ever and self.calls > self._fail_at)
@@ -242,13 +242,13 @@ class MemoryDirectory:
             raise OSError(self._fail_errno, os.strerror(self._fail_errno))
 
     def reserve(self, content: _Content, count: int) -> int:
-        """Give how many of `count` bytes more fit into `content`; raise ENOSPC when none does."""
-        room = self.capacity - self._used() + -len(content.now) % BLOCK
+        """Return how many of `count` more bytes fit into `content`; ENOSPC if none do."""
+        space = self.capacity - self._used() + -len(content.now) % BLOCK
         if (ahead := content.reserved - len(content.now)) > 0:
-            room = max(0, self.capacity - self._used()) + ahead
-        if count and room <= 0:
+            space = max(0, self.capacity - self._used()) + ahead
+        if count and space <= 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return min(count, max(0, room))
+        return min(count, max(0, space))
 
     def _used(self) -> int:
         return sum(c.allocated() for c in set(self._names.values()))
@@ -259,7 +259,7 @@ class MemoryDirectory:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
         return content
 
-    def _named(self) -> None:
+    def _record_entries(self) -> None:
         self._pending.append(dict(self._names))
 
 
@@ -273,50 +273,50 @@ class MemoryFile:
         self._closed = False
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
-        """See the port."""
+        """See `File.append`."""
         start = len(self._content.now)
         self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
-        """See the port."""
+        """See `File.write_at`."""
         self._touch()
         data = b"".join(parts)
         zeroes = len(self._content.now) - offset
         assert zeroes >= 0
-        room = zeroes + self._directory.reserve(self._content, max(0, len(data) - zeroes))
-        self._content.change(_Write(offset, data[:room]))
-        if room < len(data):
+        space = zeroes + self._directory.reserve(self._content, max(0, len(data) - zeroes))
+        self._content.change(_Write(offset, data[:space]))
+        if space < len(data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def pread(self, offset: int, length: int) -> bytes:
-        """See the port."""
+        """See `File.pread`."""
         self._touch()
         return bytes(self._content.now[offset : offset + length])
 
     def read_stored(self, offset: int, length: int) -> bytes:
-        """See the port."""
+        """See `File.read_stored`."""
         self._touch()
         return bytes(self._content.stored()[0][offset : offset + length])
 
     def forget(self, offset: int, length: int) -> None:
-        """Evict the file from memory, all of it: the next read is the disk's."""
+        """Evict the entire file from the cache, so that the next read comes from disk."""
         del offset, length
         self._touch()
         self._content.evict()
 
     def sync(self) -> None:
-        """See the port."""
+        """See `File.sync`."""
         self._require_open()
         self._directory.sync_content(self._content)
 
     def punch(self, offset: int, length: int) -> None:
-        """See the port."""
+        """See `File.punch`."""
         self._touch()
         self._content.change(("punch", offset, length))
 
     def allocate(self, offset: int, length: int) -> None:
-        """See the port; the range begins no later than the blocks end."""
+        """See `File.allocate`; the range must not start beyond the allocated blocks."""
         content = self._content
         missing = offset + length - max(len(content.now), content.reserved)
         if missing > self._directory.usage()[1]:
@@ -324,23 +324,23 @@ class MemoryFile:
         content.reserved = max(content.reserved, offset + length)
 
     def truncate(self, size: int) -> None:
-        """See the port."""
+        """See `File.truncate`."""
         self._touch()
         self._content.reserved = 0
         self._content.change(("truncate", size, 0))
 
     def size(self) -> int:
-        """See the port."""
+        """See `File.size`."""
         self._touch()
         return len(self._content.now)
 
     def allocated(self) -> int:
-        """See the port."""
+        """See `File.allocated`."""
         self._touch()
         return self._content.allocated()
 
     def close(self) -> None:
-        """See the port."""
+        """See `File.close`."""
         self._closed = True
 
     def _touch(self) -> None:
@@ -352,7 +352,7 @@ class MemoryFile:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
 
 
-def _change(data: bytearray, holes: set[int], operation: _Write | _Number) -> None:
+def _change(data: bytearray, holes: set[int], operation: _Write | _RangeOp) -> None:
     if isinstance(operation, _Write):
         offset, added = operation
         if added and holes:
@@ -376,13 +376,13 @@ def _change(data: bytearray, holes: set[int], operation: _Write | _Number) -> No
     holes |= set(range(-(-first // BLOCK), last))
 
 
-def _holed(data: bytes, spares: Chance | None) -> bytes:
-    """Give what the disk has of bytes whose pages were lost, but for those that `spares` saves."""
-    found = bytearray(len(data))
+def _zero_pages(data: bytes, spares: Chance | None) -> bytes:
+    """Return `data` with its pages zeroed, except those that `spares` picks."""
+    stored = bytearray(len(data))
     for page in range(0, len(data) if spares is not None else 0, BLOCK):
         if spares is not None and spares(2):
-            found[page : page + BLOCK] = data[page : page + BLOCK]
-    return bytes(found)
+            stored[page : page + BLOCK] = data[page : page + BLOCK]
+    return bytes(stored)
 
 
 def _tear(data: bytes, chance: Chance) -> bytes:

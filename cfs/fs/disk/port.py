@@ -1,13 +1,14 @@
-"""The disk port: directories of append-mostly files. All calls block; run them through `Threads`.
+"""The disk interface: directories of append-mostly files.
 
-Durability: bytes appended or written are durable after `File.sync`; a created, renamed or removed
-name after `Directory.sync`. Errors are OSError as the kernel gives them (ENOSPC, EIO).
+All calls block; run them through `Threads`. Written bytes are durable after `File.sync`. A created,
+renamed or removed entry is durable after `Directory.sync`. Errors are the kernel's OSError (ENOSPC,
+EIO).
 
-A sync that failed says so once. What it did not write is given up by the kernel, and yet goes on
-being read from memory until it is evicted; the next sync succeeds, without it (Linux, ext4, xfs and
-btrfs; https://wiki.postgresql.org/wiki/Fsync_Errors). So nothing more is built on a file after a
-failed sync, and who opens it again, by `read_stored`, sees what the disk has. Or EIO: ext4 of
-Linux 7.3 answers so for the lost range until it is cut off, which the writer therefore does.
+A failed sync is reported only once. The kernel abandons the unwritten pages, yet serves them from
+the cache until they are evicted, and the next sync succeeds without them (Linux, ext4, xfs and
+btrfs; https://wiki.postgresql.org/wiki/Fsync_Errors). So a file is never extended after a failed
+sync, and recovery uses `read_stored` to see the disk's contents. On ext4 in Linux 7.3, reading the
+lost range returns EIO until it is truncated, so the writer truncates it.
 """
 
 from __future__ import annotations
@@ -19,30 +20,30 @@ class File(Protocol):
     """An open file."""
 
     def append(self, parts: list[bytes | memoryview]) -> int:
-        """Write `parts` at the end, all of them or raise; give the offset where they begin.
+        """Append all of `parts` or raise; return the offset at which they start.
 
         On an error the file may hold part of them: the caller truncates or marks the tail.
         """
         ...
 
     def write_at(self, offset: int, parts: list[bytes | memoryview]) -> None:
-        """Write as `append`, but from `offset`, behind which the file has only zeroes."""
+        """Write `parts` at `offset`, beyond which the file must contain only zeroes."""
         ...
 
     def pread(self, offset: int, length: int) -> bytes:
-        """Read; short only at the end of the file."""
+        """Read a byte range; the result is short only at the end of the file."""
         ...
 
     def read_stored(self, offset: int, length: int) -> bytes:
-        """Read as `pread`, but what the disk holds, whatever memory says; slower."""
+        """Read a byte range from the disk itself, bypassing the page cache."""
         ...
 
     def sync(self) -> None:
-        """Fdatasync. See the module on what an error means."""
+        """Call fdatasync. See the module docstring for the meaning of an error."""
         ...
 
     def punch(self, offset: int, length: int) -> None:
-        """Free the blocks wholly inside the range; reads there give zeroes; size stays."""
+        """Punch a hole: free the range's full blocks and zero it, keeping the file size."""
         ...
 
     def allocate(self, offset: int, length: int) -> None:
@@ -50,24 +51,24 @@ class File(Protocol):
         ...
 
     def truncate(self, size: int) -> None:
-        """Set the size."""
+        """Set the file size."""
         ...
 
     def size(self) -> int:
-        """Give the size in bytes."""
+        """Return the file size in bytes."""
         ...
 
     def allocated(self) -> int:
-        """Give the bytes of blocks it occupies."""
+        """Return the bytes of disk space that the file occupies."""
         ...
 
     def close(self) -> None:
-        """Close; does not sync."""
+        """Close the file without syncing it."""
         ...
 
 
 class Directory(Protocol):
-    """A directory that its owner has locked for itself."""
+    """A directory that this process has locked exclusively."""
 
     def open(self, name: str, *, create: bool = False) -> File:
         """Open for reading and appending. FileNotFoundError unless `create`."""
@@ -82,7 +83,7 @@ class Directory(Protocol):
         ...
 
     def rename(self, name: str, new_name: str) -> None:
-        """Rename within the directory, replacing."""
+        """Rename a file within the directory, replacing any existing target."""
         ...
 
     def write_whole(self, name: str, data: bytes) -> None:
@@ -90,13 +91,13 @@ class Directory(Protocol):
         ...
 
     def sync(self) -> None:
-        """Make names durable."""
+        """Make the directory entries durable."""
         ...
 
     def device(self) -> str:
-        """Name the file system it lies on: the same for every directory on it, for no other."""
+        """Return a unique identifier of the underlying file system."""
         ...
 
     def usage(self) -> tuple[int, int]:
-        """Give (total, free) bytes of the file system it lies on, free as non-root sees it."""
+        """Return the file system's total bytes and the bytes available to non-root users."""
         ...

@@ -1,4 +1,4 @@
-"""The disk port on a real directory.
+"""The disk interface implemented with Linux system calls.
 
 Decides how each port call maps to Linux system calls. Invariants: every descriptor is
 close-on-exec; one process at a time owns a directory (flock on the directory itself, released by
@@ -45,16 +45,16 @@ class RealFile:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._direct: int | None = None
-        """Reads past the page cache; None: not asked for yet, -1: the file system cannot."""
+        """The O_DIRECT descriptor; None if not yet opened, -1 if unsupported."""
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
-        """See the port."""
+        """See `File.append`."""
         start = self.size()
         self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
-        """See the port; one pwritev in the common case."""
+        """See `File.write_at`; usually a single pwritev."""
         for first in range(0, len(parts), IOV_MAX):
             pending = parts[first : first + IOV_MAX]
             end = offset + sum(map(len, pending))
@@ -65,19 +65,21 @@ class RealFile:
                     pending = _skip([memoryview(part).cast("B") for part in pending], written)
 
     def pread(self, offset: int, length: int) -> bytes:
-        """See the port."""
+        """See `File.pread`."""
         data = os.pread(self._descriptor, length, offset)
         if len(data) == length or not data:
             return data
         pieces = [data]
-        got = len(data)
-        while got < length and (data := os.pread(self._descriptor, length - got, offset + got)):
+        filled = len(data)
+        while filled < length and (
+            data := os.pread(self._descriptor, length - filled, offset + filled)
+        ):
             pieces.append(data)
-            got += len(data)
+            filled += len(data)
         return b"".join(pieces)
 
     def read_stored(self, offset: int, length: int) -> bytes:
-        """See the port: O_DIRECT, which writes down what is dirty, then leaves the cache aside."""
+        """Read with O_DIRECT, which writes back dirty pages and bypasses the cache."""
         if self._direct is None:
             self._direct = _open_direct(self._descriptor)
         if self._direct >= 0:
@@ -93,7 +95,7 @@ class RealFile:
         return self.pread(offset, length)
 
     def pread_now(self, offset: int, length: int) -> bytes | bytearray | None:
-        """Read what the page cache holds; None when the disk would have to be waited for."""
+        """Read from the page cache only; return None if that would need disk I/O."""
         if _RWF_NOWAIT is None:
             return None
         buffer = bytearray(length)
@@ -106,19 +108,19 @@ class RealFile:
         return None
 
     def forget(self, offset: int, length: int) -> None:
-        """Let the page cache give up synced bytes: their memory serves the next writes."""
+        """Drop a synced range from the page cache, so that later writes reuse its memory."""
         os.posix_fadvise(self._descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
     def sync(self) -> None:
-        """See the port."""
+        """See `File.sync`."""
         os.fdatasync(self._descriptor)
 
     def punch(self, offset: int, length: int) -> None:
-        """See the port. EOPNOTSUPP where the file system cannot."""
+        """See `File.punch`. Raises EOPNOTSUPP if the file system lacks support."""
         self._fallocate(_FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, offset, length)
 
     def allocate(self, offset: int, length: int) -> None:
-        """See the port. EOPNOTSUPP where the file system cannot."""
+        """See `File.allocate`. Raises EOPNOTSUPP if the file system lacks support."""
         self._fallocate(_FALLOC_FL_KEEP_SIZE, offset, length)
 
     def _fallocate(self, mode: int, offset: int, length: int) -> None:
@@ -128,19 +130,19 @@ class RealFile:
                 raise OSError(code, os.strerror(code))
 
     def truncate(self, size: int) -> None:
-        """See the port."""
+        """See `File.truncate`."""
         os.ftruncate(self._descriptor, size)
 
     def size(self) -> int:
-        """See the port."""
+        """See `File.size`."""
         return os.fstat(self._descriptor).st_size
 
     def allocated(self) -> int:
-        """See the port."""
+        """See `File.allocated`."""
         return os.fstat(self._descriptor).st_blocks * 512
 
     def close(self) -> None:
-        """See the port; a second call does nothing."""
+        """Close the file; idempotent."""
         if self._direct is not None and self._direct >= 0:
             os.close(self._direct)
             self._direct = -1
@@ -176,27 +178,27 @@ class RealDirectory:
             raise
 
     def open(self, name: str, *, create: bool = False) -> RealFile:
-        """See the port."""
+        """See `Directory.open`."""
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
         if create:
             flags |= os.O_CREAT
         return RealFile(os.open(name, flags, 0o600, dir_fd=self._descriptor))
 
     def names(self) -> list[str]:
-        """See the port."""
+        """See `Directory.names`."""
         with os.scandir(self._descriptor) as entries:
             return sorted(e.name for e in entries if e.is_file(follow_symlinks=False))
 
     def remove(self, name: str) -> None:
-        """See the port."""
+        """See `Directory.remove`."""
         os.unlink(name, dir_fd=self._descriptor)
 
     def rename(self, name: str, new_name: str) -> None:
-        """See the port."""
+        """See `Directory.rename`."""
         os.rename(name, new_name, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
 
     def write_whole(self, name: str, data: bytes) -> None:
-        """See the port."""
+        """See `Directory.write_whole`."""
         temporary = _TEMPORARY + name
         descriptor = os.open(
             temporary,
@@ -215,28 +217,28 @@ class RealDirectory:
         self.sync()
 
     def sync(self) -> None:
-        """See the port."""
+        """See `Directory.sync`."""
         os.fsync(self._descriptor)
 
     def device(self) -> str:
-        """See the port."""
+        """See `Directory.device`."""
         info = os.fstatvfs(self._descriptor)
         return f"{_machine()} {os.fstat(self._descriptor).st_dev:x} {info.f_fsid:x}"
 
     def usage(self) -> tuple[int, int]:
-        """See the port."""
+        """See `Directory.usage`."""
         info = os.fstatvfs(self._descriptor)
         return info.f_blocks * info.f_frsize, info.f_bavail * info.f_frsize
 
     def close(self) -> None:
-        """Let another process have the directory; a second call does nothing."""
+        """Close and unlock the directory; idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 def _open_direct(descriptor: int) -> int:
-    """Open a file once more, for reads past the page cache; -1 where that cannot be."""
+    """Reopen a file with O_DIRECT; return -1 if that is unsupported."""
     try:
         flags = os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC
         return os.open(f"/proc/self/fd/{descriptor}", flags)
@@ -253,14 +255,14 @@ def _read_direct(descriptor: int, offset: int, length: int) -> bytes:
     first = offset // _DIRECT_BYTES * _DIRECT_BYTES
     size = -(-(offset + length) // _DIRECT_BYTES) * _DIRECT_BYTES - first
     with mmap.mmap(-1, size) as buffer, memoryview(buffer) as view:
-        got = 0
-        while got < size:
-            with view[got:] as rest:
-                count = os.preadv(descriptor, [rest], first + got)
-            got += count
+        filled = 0
+        while filled < size:
+            with view[filled:] as rest:
+                count = os.preadv(descriptor, [rest], first + filled)
+            filled += count
             if count == 0 or count % _DIRECT_BYTES:  # the end of the file
                 break
-        return bytes(view[offset - first : min(got, offset - first + length)])
+        return bytes(view[offset - first : min(filled, offset - first + length)])
 
 
 def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
@@ -272,7 +274,7 @@ def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
 
 
 def _make_directories(path: Path) -> None:
-    """Make `path` and its parents, each name durable in the directory above."""
+    """Create `path` and its parents, syncing each new directory entry."""
     missing: list[Path] = []
     probe = path.absolute()
     while not probe.exists():
@@ -282,16 +284,16 @@ def _make_directories(path: Path) -> None:
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(probe))
     for directory in reversed(missing):
         directory.mkdir(mode=0o700, exist_ok=True)
-        above = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        parent = os.open(directory.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(above)
+            os.fsync(parent)
         finally:
-            os.close(above)
+            os.close(parent)
 
 
 @functools.cache
 def _machine() -> str:
-    """Name this machine: its machine-id(5), else its host name."""
+    """Return this machine's machine-id(5), or else its host name."""
     try:
         return Path("/etc/machine-id").read_text(encoding="ascii").strip() or os.uname().nodename
     except (OSError, UnicodeDecodeError):

@@ -13,9 +13,9 @@ from contextlib import suppress
 from cfs.fs.disk.port import File
 
 _PARTS_OF_DISK = 16
-"""A reserve takes at most one such part of a small disk."""
+"""A reserve takes at most 1/N of a small disk."""
 _STEPS = 8
-"""A reserve is refilled after one such part has been used, and is nearly spent with one left."""
+"""A reserve is refilled after 1/N of it is used, and is nearly spent with 1/N left."""
 
 Usage = Callable[[], tuple[int, int]]
 """Returns the total and free bytes of a file system."""
@@ -31,7 +31,7 @@ class Reserve:
         self._low = False
 
     def is_low(self) -> bool:
-        """Tell whether the disk has too little free space to replace the reserve.
+        """Return whether the disk has too little free space to replace the reserve.
 
         It then stays low until a little more than that is free, so that the answer does not flap.
         """
@@ -42,7 +42,7 @@ class Reserve:
         return self._low
 
     def is_nearly_spent(self, end: int) -> bool:
-        """Tell whether little is left for a file that ends at `end`."""
+        """Return whether the reserve is almost used up for a file that ends at `end`."""
         return self._allocated_to - end < self.size // _STEPS
 
     def refill(self, file: File, end: int) -> None:

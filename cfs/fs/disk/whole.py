@@ -1,4 +1,4 @@
-"""Small files that are there whole and durably, or as they were before."""
+"""Atomic, durable replacement of small files."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Protocol
 
 
 def write_whole(path: Path, data: bytes, *, mode: int) -> None:
-    """Write a file; it is durable on return, under its name only then.
+    """Replace a file atomically; it is durable on return.
 
-    Of processes that write it at the same time, as commands of one administrator, one is the last.
+    Concurrent writers, such as two admin commands, are safe: the last one wins.
     """
     temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
     temporary.unlink(missing_ok=True)  # the directory's owner may have put a link there for root
@@ -25,7 +25,7 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Make a directory's entries durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -34,30 +34,30 @@ def sync_directory(path: Path) -> None:
 
 
 class Note(Protocol):
-    """A small file of a node's own directory; there whole, or not at all."""
+    """A small state file in a node's directory that is replaced atomically."""
 
     def read(self) -> bytes | None:
-        """Give its bytes; None when it was never written."""
+        """Return the file's contents, or None if it does not exist."""
         ...
 
     def write(self, data: bytes) -> None:
-        """Replace it, durably."""
+        """Replace the file atomically and durably."""
         ...
 
 
 class FileNote:
-    """`Note` on a path."""
+    """An atomically replaced state file at a real path."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def read(self) -> bytes | None:
-        """See the port."""
+        """Return the file's contents, or None if it does not exist."""
         try:
             return self._path.read_bytes()
         except FileNotFoundError:
             return None
 
     def write(self, data: bytes) -> None:
-        """See the port."""
+        """Replace the file atomically and durably."""
         write_whole(self._path, data, mode=0o644)

@@ -1,6 +1,6 @@
-"""Ordered key-value storage on this machine.
+"""Local ordered key-value storage.
 
-lmdb_store   LMDB behind the `cfs.core.kv.Store` port, every value under a checksum
-examine      reads an environment whole, in a process of its own, while others use it
-pages        tells an LMDB file that was cut from one that is only short
+lmdb_store   implements `cfs.core.kv.Store` on LMDB, with a checksum on every value
+examine      checks a whole LMDB environment in a subprocess while it is in use
+pages        reads LMDB's free list to detect a truncated file
 """

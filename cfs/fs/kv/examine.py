@@ -1,18 +1,18 @@
-"""Reads a whole LMDB environment in a process of its own, which may die of what it finds.
+"""Checks the integrity of an LMDB environment in a subprocess, which damage may crash.
 
-LMDB trusts its pages: damage in one can end the process that follows it. So an environment whose
-last user did not close it is read through (`Examination`): every value against its checksum, page
-after page, and the pages in use and the free ones against the count of all.
+LMDB trusts its pages, so a corrupt one can kill the reading process. After an unclean shutdown the
+whole environment is therefore checked (`Examination`): every value against its checksum, and the
+used plus free pages against the total.
 
-That takes as long as it takes: nothing is called damaged because the disk is slow or the database
-large. 64 GB (some 40 million small files) take ten minutes from memory, an hour or more from a cold
-solid-state disk, a day from a turning one. So who needs the environment waits for `FIRST_S` only,
-which is enough for most, and uses it while the rest is read: in slices, each in a transaction of
-its own, so that no page waits long to be used again.
+There is no timeout, so a slow disk or a large database is never reported as damaged. 64 GB (about
+40 million small files) take ten minutes from memory, an hour or more from a cold SSD, and a day
+from a hard disk. Startup therefore waits only `FIRST_S`, which is usually enough, and uses the
+environment while the check continues. The check uses many short transactions, so that it does not
+delay page reuse.
 
-How far it came is kept beside the environment (`examined`: the boot and the last key), so that a
-process that dies of damage again and again comes nearer to it with each start. A new boot begins
-anew: what was right in memory may be wrong on the disk.
+Progress (boot id and last key) is saved in the file `examined`, so a process that keeps crashing
+gets closer to the damage with each start. After a reboot the check starts over, because pages that
+were intact in memory may be corrupt on disk.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ from crc32c import crc32c
 from cfs.fs.kv.pages import miscount_of
 
 FIRST_S = 10.0
-"""How long a start waits for the examination: some 1 GB from memory."""
+"""How long startup waits for the integrity check: enough for about 1 GB from memory."""
 SLICE_S = 0.5
-"""How long one transaction reads: it keeps what is changed meanwhile from being used again."""
+"""Duration of one read transaction, during which freed pages cannot be reused."""
 PROGRESS = "examined"
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _CRC_BYTES = 4
 _MAP_BYTES = 1 << 40
-"""Address space: the file may grow while it is read."""
+"""LMDB map size (address space only); large because the file may grow during the check."""
 _NICE = 10
-_FOUND = 3
-"""How this module's process ends when it found damage."""
-_OF_DAMAGE = frozenset(
+_EXIT_DAMAGED = 3
+"""The subprocess's exit code when it finds damage."""
+_CRASH_SIGNALS = frozenset(
     {signal.SIGBUS, signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE, signal.SIGILL}
 )
 
 
 class Examination:
-    """An examination of the environment at `path` that has begun."""
+    """A running integrity check of the LMDB environment at `path`."""
 
     def __init__(self, path: Path) -> None:
         self._progress = path / PROGRESS
@@ -59,20 +59,20 @@ class Examination:
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
             text=True,
         )  # fmt: skip
-        self._said = ""
+        self._output = ""
         self._ended = False
         self._thread: threading.Thread | None = None
         self.complete = False
-        """It came to its end, and nothing is wrong."""
+        """Whether the check finished without finding damage."""
 
     def wait(self, limit_s: float | None = None) -> str | None:
-        """Say what is wrong, empty when all is well; None: not known (yet, after `limit_s`).
+        """Block until the check ends; return the damage found, or "" if there is none.
 
-        Blocks.
+        Returns None if the check was interrupted or is still running after `limit_s`.
         """
         if not self._ended:
             try:
-                self._said, _ = self._process.communicate(timeout=limit_s)
+                self._output, _ = self._process.communicate(timeout=limit_s)
             except subprocess.TimeoutExpired:
                 return None
             self._ended = True
@@ -80,25 +80,27 @@ class Examination:
         self.complete = not code
         if not code:
             return ""
-        if code != _FOUND and -code not in _OF_DAMAGE:  # stopped, or it had no memory: who knows
+        if (
+            code != _EXIT_DAMAGED and -code not in _CRASH_SIGNALS
+        ):  # stopped or out of memory: no result
             return None
         self._progress.unlink(missing_ok=True)
         if code < 0:
-            return f"reading it ends in {signal.Signals(-code).name}"
-        return self._said.strip().rpartition("\n")[2]
+            return f"reading it crashes with {signal.Signals(-code).name}"
+        return self._output.strip().rpartition("\n")[2]
 
-    def go_on(self, tell: Callable[[str], None]) -> None:
-        """Wait for the end in a thread, and `tell` there what is wrong, if anything is."""
+    def go_on(self, on_damage: Callable[[str], None]) -> None:
+        """Wait for the check in a background thread, which calls `on_damage` if it finds damage."""
 
         def work() -> None:
-            if said := self.wait():
-                tell(said)
+            if damage := self.wait():
+                on_damage(damage)
 
         self._thread = threading.Thread(target=work, name="examination", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
-        """End it where it is; the next one goes on from there."""
+        """Stop the check; the next one resumes from its saved progress."""
         self._process.kill()
         if self._thread is not None:
             self._thread.join()
@@ -107,35 +109,35 @@ class Examination:
 
 
 def examine(path: Path) -> str:
-    """Say what is wrong with the environment at `path`; empty when it is whole. Blocks."""
+    """Check the environment at `path` and return its damage, or "" if intact. Blocks."""
     return Examination(path).wait() or ""
 
 
 def damage_of(path: Path, parent: int = 0) -> str:
-    """Read everything in this process; give the first fault. May not return.
+    """Check the environment in this process and return the first fault. May crash.
 
-    Others may use the environment meanwhile. Ends early when `parent` is no more.
+    Other processes may use the environment meanwhile. Stops early if process `parent` exits.
     """
     boot = _BOOT.read_text().strip() if _BOOT.exists() else ""
     progress = path / PROGRESS
     after: bytes | None = _read_progress(progress, boot)
     began = time.monotonic()
-    polite = False
+    niced = False
     try:
         with lmdb.open(str(path), readonly=True, map_size=_MAP_BYTES, max_readers=1024) as env:
             with env.begin():
-                if said := miscount_of(path / "data.mdb"):
-                    return said
+                if damage := miscount_of(path / "data.mdb"):
+                    return damage
             while after is not None and (not parent or os.getppid() == parent):
                 with env.begin(buffers=True) as txn:
-                    said, after = _damage_after(txn, after)
-                if said:
-                    return said
+                    damage, after = _damage_after(txn, after)
+                if damage:
+                    return damage
                 if after is not None:
-                    with suppress(OSError):  # a full disk; then the next one begins anew
+                    with suppress(OSError):  # on a full disk the next check starts over
                         progress.write_text(f"{boot} {after.hex()}\n")
-                if not polite and time.monotonic() - began > FIRST_S:
-                    polite = bool(os.nice(_NICE))
+                if not niced and time.monotonic() - began > FIRST_S:
+                    niced = bool(os.nice(_NICE))
             if after is None:
                 progress.unlink(missing_ok=True)
     except lmdb.Error as error:
@@ -144,7 +146,7 @@ def damage_of(path: Path, parent: int = 0) -> str:
 
 
 def _damage_after(txn: lmdb.Transaction, after: bytes) -> tuple[str, bytes | None]:
-    """Read on from a key for a while; give a fault, and where to go on, None at the end."""
+    """Check values for one time slice; return any fault and the next key (None at the end)."""
     until = time.monotonic() + SLICE_S
     with txn.cursor() as cursor:
         if not (cursor.set_range(after) if after else cursor.first()):
@@ -161,14 +163,14 @@ def _damage_after(txn: lmdb.Transaction, after: bytes) -> tuple[str, bytes | Non
 
 def _read_progress(progress: Path, boot: str) -> bytes:
     with suppress(OSError, ValueError):
-        known, _, key = progress.read_text().strip().partition(" ")
-        if boot and known == boot:
+        saved_boot, _, key = progress.read_text().strip().partition(" ")
+        if boot and saved_boot == boot:
             return bytes.fromhex(key)
     return b""
 
 
 if __name__ == "__main__":
-    said = damage_of(Path(sys.argv[1]), os.getppid())
-    if said:
-        sys.stdout.write(said + "\n")
-        sys.exit(_FOUND)
+    fault = damage_of(Path(sys.argv[1]), os.getppid())
+    if fault:
+        sys.stdout.write(fault + "\n")
+        sys.exit(_EXIT_DAMAGED)

@@ -1,4 +1,4 @@
-"""LMDB behind the key-value port: one environment, one table, every value under a checksum.
+"""A key-value store on LMDB: one environment, one table, a checksum on every value.
 
 Stored value, little endian:
 
@@ -6,7 +6,7 @@ Stored value, little endian:
     offset 4   ...   value
 
 The checksum covers the key, so a value that damage attached to another key is refused as well.
-What damage made *absent* no read can notice; digests kept by the owners catch that.
+A read cannot detect a key that damage removed; the callers' digests catch that.
 
 Invariants: a `write` is one LMDB transaction. The map grows by doubling up to `map_bytes_max`;
 growing needs every read transaction of this process closed, so all readers register here and are
@@ -18,7 +18,7 @@ whatever was asked. A sync that fails fails the write, as OSError, and leaves no
 the pages of a transaction are new ones, and no page that counts refers to them before they are
 synced (`mdb_txn_commit`: pages, fdatasync, then the meta page through a descriptor with O_DSYNC).
 With `sync=False` nothing is synced until a `write(sync=True)`, and power loss in between can leave
-the file unreadable: only for what can be rebuilt from elsewhere.
+the file unreadable: use it only for data that can be rebuilt.
 
 A file that lacks pages in use is refused. An environment that its last user did not close is
 examined as well (`examine`): damage in a page of LMDB's own can end a process. A large one is in
@@ -49,10 +49,10 @@ from cfs.fs.kv.examine import FIRST_S, PROGRESS, Examination
 from cfs.fs.kv.pages import cut_of
 
 KEY_BYTES_MAX = 511
-"""LMDB's compiled-in limit."""
+"""LMDB's compiled-in limit on key length."""
 MAP_BYTES_START = 1 << 28
 MAP_BYTES_MAX = 1 << 40
-"""Address space, not disk: the file takes only the pages that were written."""
+"""Maximum LMDB map size. This is address space; only written pages use the disk."""
 _READERS_MAX = 1024
 _BATCH_PAIRS_FIRST = 8
 """Many scans want only the first few pairs."""
@@ -90,15 +90,15 @@ class LmdbStore:
         self._in_use = path / "in-use"
         self._synced = sync
         self._map_bytes_max = map_bytes_max
-        self._found = ""
-        """What an examination found that went on while the store was in use."""
-        if self._file.exists() and (said := cut_of(self._file)):
-            raise self._damaged(said)
+        self._damage = ""
+        """The damage that a background integrity check found, or ""."""
+        if self._file.exists() and (truncation := cut_of(self._file)):
+            raise self._damaged(truncation)
         self._examination: Examination | None = None
         if self._in_use.exists() and self._file.exists():
             self._examination = Examination(path)
-            if found := self._examination.wait(FIRST_S):
-                raise self._damaged(found)
+            if damage := self._examination.wait(FIRST_S):
+                raise self._damaged(damage)
         self._in_use.touch()
         self._map_bytes = _map_size(self._file, map_bytes, map_bytes_max)
         try:
@@ -122,7 +122,7 @@ class LmdbStore:
         except lmdb.Error as error:
             if self._examination is not None:
                 self._examination.stop()
-            self._raise_of_disk(error)
+            self._raise_if_disk_error(error)
             raise
         self._reserve = Reserve(self._usage, reserve_bytes)
         self._blocks = RealFile(os.open(self._file, os.O_RDWR)) if reserve_bytes else None
@@ -133,14 +133,14 @@ class LmdbStore:
         self._stale = True
         self._open: set[_Cursor] = set()
         self._suspect = False
-        """A read met damage: who opens the file next is to look through it first."""
+        """Whether a read hit damage, so that the next open must check the file first."""
         if self._examination is not None and not self._examination.complete:
-            self._examination.go_on(self._tell)
+            self._examination.go_on(self._on_damage)
 
     def get(self, key: bytes) -> bytes | None:
         """See `Reader.get`."""
-        if self._found:
-            raise self._damaged(self._found)
+        if self._damage:
+            raise self._damaged(self._damage)
         try:
             with self._lock:
                 if self._stale:
@@ -154,11 +154,11 @@ class LmdbStore:
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See `Reader.scan`; one instant, unless the map grows meanwhile."""
+        """See `Reader.scan`; the scan is a consistent snapshot unless the map grows."""
         return self._scan(start, end, reverse=reverse, expire=False)
 
     def view(self) -> View:
-        """Open a view of this instant; close it soon, it keeps old pages from being reused."""
+        """Open a point-in-time view. Close it soon, because it prevents page reuse."""
         return View(self)
 
     def write(self, changes: Iterable[tuple[bytes, bytes | None]], *, sync: bool) -> None:
@@ -169,20 +169,22 @@ class LmdbStore:
         ]
         with self._write_lock:
             while True:
-                if self._found:
-                    raise self._damaged(self._found)
+                if self._damage:
+                    raise self._damaged(self._damage)
                 try:
                     self._commit(batch)
                     break
                 except lmdb.MapFullError:
                     self._grow()
                 except lmdb.DiskError as error:
-                    raise NoSpace(f"{self._file}: no room on the disk ({error})") from error
+                    raise NoSpace(f"{self._file}: no free space on the disk ({error})") from error
                 except lmdb.Error as error:
                     if self._is_short_write(error):
-                        raise NoSpace(f"{self._file}: no room on the disk ({error})") from error
+                        raise NoSpace(
+                            f"{self._file}: no free space on the disk ({error})"
+                        ) from error
                     self._suspect = True
-                    self._raise_of_disk(error)
+                    self._raise_if_disk_error(error)
                     raise
             self._stale = True
             self._refill()
@@ -199,7 +201,7 @@ class LmdbStore:
         return self._reserve.is_low()
 
     def close(self) -> None:
-        """See `Store.close`; syncs what an unsynced store still holds."""
+        """Close the store, first syncing it if it was opened with `sync=False`."""
         examination = self._examination
         if examination is not None and not examination.complete:
             examination.stop()
@@ -210,7 +212,7 @@ class LmdbStore:
             self._env.close()
             if self._blocks is not None:
                 self._blocks.close()
-            if self._suspect or self._found:
+            if self._suspect or self._damage:
                 (self._path / PROGRESS).unlink(missing_ok=True)
             elif examination is None or examination.complete:
                 self._in_use.unlink(missing_ok=True)
@@ -224,22 +226,22 @@ class LmdbStore:
             self._reserve.refill(self._blocks, self._blocks.size())
 
     def _is_short_write(self, error: lmdb.Error) -> bool:
-        """Tell whether the disk filled up within a write, which LMDB reports as EIO."""
+        """Return whether the disk filled up during a write, which LMDB reports as EIO."""
         return os.strerror(errno.EIO) in str(error) and self._usage()[1] < _WRITE_BYTES_MAX
 
-    def _tell(self, said: str) -> None:
-        """Hear, from another thread, what an examination found while the store is in use."""
-        self._found = said
+    def _on_damage(self, damage: str) -> None:
+        """Record damage found by the background check. Called from another thread."""
+        self._damage = damage
 
-    def _raise_of_disk(self, error: lmdb.Error) -> None:
-        """Raise OSError when that is what LMDB met; py-lmdb gives its words, not its number."""
-        said = os.strerror(errno.EIO) if isinstance(error, lmdb.PanicError) else str(error)
+    def _raise_if_disk_error(self, error: lmdb.Error) -> None:
+        """Re-raise an LMDB I/O error as OSError; py-lmdb provides only its text, no errno."""
+        message = os.strerror(errno.EIO) if isinstance(error, lmdb.PanicError) else str(error)
         for code in _DISK_ERRORS:
-            if os.strerror(code) in said:
+            if os.strerror(code) in message:
                 raise OSError(code, os.strerror(code), str(self._file)) from error
 
-    def _damaged(self, said: str) -> Corrupt:
-        return Corrupt(f"{self._file} is damaged ({said}): rebuild it")
+    def _damaged(self, damage: str) -> Corrupt:
+        return Corrupt(f"{self._file} is damaged ({damage}): rebuild it")
 
     def _commit(self, batch: list[tuple[bytes, bytes | None]]) -> None:
         with self._env.begin(write=True) as txn:
@@ -282,8 +284,8 @@ class LmdbStore:
         count = _BATCH_PAIRS_FIRST
         try:
             while True:
-                if self._found:
-                    raise self._damaged(self._found)
+                if self._damage:
+                    raise self._damaged(self._damage)
                 with self._lock:
                     if cursor.txn is None:
                         if expire:
@@ -310,9 +312,9 @@ class LmdbStore:
 
 
 class View:
-    """One instant of an `LmdbStore`; use from one thread at a time.
+    """A point-in-time view of an `LmdbStore`, for one thread at a time.
 
-    Raises Unavailable once the map grew: whoever streams from it starts over.
+    Raises Unavailable once the map has grown; the reader must then start over.
     """
 
     def __init__(self, store: LmdbStore) -> None:
@@ -340,7 +342,7 @@ class View:
         )
 
     def close(self) -> None:
-        """Let go of the instant."""
+        """Release the view's read transaction."""
         with self._store._lock:  # noqa: SLF001
             self._store._open.discard(self._cursor)  # noqa: SLF001
             self._cursor.abort()
@@ -379,17 +381,17 @@ def largest_map_bytes() -> int:
 def _batch(
     txn: Any, start: bytes, end: bytes, count: int, *, reverse: bool
 ) -> tuple[list[tuple[bytes, bytes]], bool]:
-    """Read pairs in order up to a bound; the flag says that there may be more."""
+    """Read a bounded batch of key-value pairs; also return whether more may follow."""
     pairs: list[tuple[bytes, bytes]] = []
     if start >= end:
         return pairs, False
     size = 0
     with txn.cursor() as cursor:
         if reverse:
-            found = cursor.prev() if cursor.set_range(end) else cursor.last()
+            positioned = cursor.prev() if cursor.set_range(end) else cursor.last()
         else:
-            found = cursor.set_range(start) if start else cursor.first()
-        if not found:
+            positioned = cursor.set_range(start) if start else cursor.first()
+        if not positioned:
             return pairs, False
         step = cursor.iterprev if reverse else cursor.iternext
         for key, stored in step(keys=True, values=True):
@@ -415,7 +417,7 @@ def _check(file: Path, key: bytes, stored: bytes) -> bytes:
 
 
 def _map_size(file: Path, wanted: int, limit: int) -> int:
-    """Give a map that holds the file as it is, with room to grow."""
+    """Return a map size that fits the current file with space to grow."""
     size = min(wanted, limit)
     used = file.stat().st_size if file.exists() else 0
     while size < used * 2 and size < limit:

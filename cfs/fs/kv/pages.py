@@ -1,4 +1,4 @@
-"""Reads the free list of an LMDB file, to tell a file that was cut from one that is only short.
+"""Reads an LMDB file's free list to distinguish truncation from a validly short file.
 
 LMDB writes no page that a transaction allocated and gave up again. So a file may end before the
 last page that its meta page names, "if the freeDB lists the final pages" (`mm_last_pg` in mdb.c):
@@ -32,7 +32,7 @@ from typing import NamedTuple
 
 from cfs.core.formats import Format
 
-_FORMAT = Format("an LMDB file", "as for what lies in it: a node's metadata, a disk's index")
+_FORMAT = Format("an LMDB file", "same as for its contents: a node's metadata or a disk's index")
 _MAGIC, _VERSION = 0xBEEFC0DE, _FORMAT.version
 _MAGIC_BYTES = _MAGIC.to_bytes(4, "little")
 _MAGIC_WITHIN = 64
@@ -52,7 +52,7 @@ class _Meta(NamedTuple):
     page_bytes: int
     free_root: int
     free_pages: int
-    """Pages of the free list itself, but for those of large records."""
+    """The number of pages that hold the free list, excluding overflow pages."""
     used: int
     """Pages of both trees and the meta pages."""
     last: int
@@ -60,11 +60,11 @@ class _Meta(NamedTuple):
 
 
 class _Damaged(Exception):
-    """The file is not as LMDB writes it."""
+    """The file is not a valid LMDB file."""
 
 
 def cut_of(file: Path) -> str:
-    """Say what is missing of an LMDB file that nobody writes to; empty: nothing.
+    """Describe how an idle LMDB file is truncated; return "" if it is complete.
 
     Raises Newer, OSError.
     """
@@ -72,7 +72,7 @@ def cut_of(file: Path) -> str:
     try:
         size = os.fstat(descriptor).st_size
         if not size:
-            return ""  # made, and never written to
+            return ""  # created but never written
         meta = _newest(descriptor)
         first, end = size // meta.page_bytes, meta.last + 1
         if first >= end:
@@ -83,11 +83,11 @@ def cut_of(file: Path) -> str:
     finally:
         os.close(descriptor)
     lost = end - first - len(free)
-    return f"it was cut: {lost} pages that are in use lie beyond its end" if lost else ""
+    return f"it is truncated: {lost} pages that are in use lie beyond its end" if lost else ""
 
 
 def miscount_of(file: Path) -> str:
-    """Say whether an LMDB file has other pages than its trees and its free list have together.
+    """Describe a mismatch between an LMDB file's used plus free pages and its total, or "".
 
     A page that counts twice would be written over. Others may write to the file as long as the
     caller holds a read transaction. Raises OSError.
@@ -95,7 +95,7 @@ def miscount_of(file: Path) -> str:
     descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     try:
         meta = _newest(descriptor)
-        while (again := _newest(descriptor)) != meta:  # one was just being written
+        while (again := _newest(descriptor)) != meta:  # a meta page was being written
             meta = again
         count = meta.used + sum(1 for _ in _free_pages(descriptor, meta))
     except _Damaged as error:
@@ -106,23 +106,23 @@ def miscount_of(file: Path) -> str:
 
 
 def _newest(descriptor: int) -> _Meta:
-    """Give the meta page in force."""
-    found = [_meta_at(descriptor, 0)]
-    if found[0] is not None:
-        found.append(_meta_at(descriptor, found[0].page_bytes))
+    """Return the current meta page."""
+    candidates = [_meta_at(descriptor, 0)]
+    if candidates[0] is not None:
+        candidates.append(_meta_at(descriptor, candidates[0].page_bytes))
     else:
-        found += [_meta_at(descriptor, size) for size in _PAGE_BYTES]
-    known = [meta for meta in found if meta is not None]
-    if not known:
+        candidates += [_meta_at(descriptor, size) for size in _PAGE_BYTES]
+    valid = [meta for meta in candidates if meta is not None]
+    if not valid:
         version = _version_at(descriptor, 0)
         if version and version in {_version_at(descriptor, size) for size in _PAGE_BYTES}:
             raise _FORMAT.later(version)
-        raise _Damaged("it has no meta page of LMDB")
-    return max(known, key=lambda meta: meta.transaction)
+        raise _Damaged("it has no LMDB meta page")
+    return max(valid, key=lambda meta: meta.transaction)
 
 
 def _version_at(descriptor: int, offset: int) -> int:
-    """Give the version that a meta page names there, of whatever LMDB; 0: there is none."""
+    """Return the version in the meta page of any LMDB release at `offset`, or 0."""
     data = os.pread(descriptor, _MAGIC_WITHIN, offset)
     at = data.find(_MAGIC_BYTES)
     return 0 if at < 0 else int.from_bytes(data[at + 4 : at + 8], "little")
@@ -151,24 +151,26 @@ def _free_pages(descriptor: int, meta: _Meta) -> Iterator[int]:
         number = waiting.pop()
         data = os.pread(descriptor, meta.page_bytes, number * meta.page_bytes)
         if len(data) < meta.page_bytes:
-            raise _Damaged("it was cut: its list of free pages lies beyond its end")
+            raise _Damaged("it is truncated: its list of free pages lies beyond its end")
         _, _, flags, lower, _ = _head.unpack_from(data)
         if not flags & (_BRANCH | _LEAF) or not _HEADER_BYTES <= lower <= meta.page_bytes:
             raise _Damaged(f"page {number} of its list of free pages is damaged")
-        for place in struct.unpack_from(f"<{(lower - _HEADER_BYTES) // 2}H", data, _HEADER_BYTES):
-            if place + _node.size > meta.page_bytes:
+        for offset in struct.unpack_from(f"<{(lower - _HEADER_BYTES) // 2}H", data, _HEADER_BYTES):
+            if offset + _node.size > meta.page_bytes:
                 raise _Damaged(f"page {number} of its list of free pages is damaged")
-            low, high, more, key_bytes = _node.unpack_from(data, place)
+            low, high, node_flags, key_bytes = _node.unpack_from(data, offset)
             if flags & _BRANCH:
-                waiting.append(low | high << 16 | more << 32)
+                waiting.append(low | high << 16 | node_flags << 32)
                 continue
-            at, size = place + _node.size + key_bytes, low | high << 16
-            if more & _BIG_DATA:
+            at, size = offset + _node.size + key_bytes, low | high << 16
+            if node_flags & _BIG_DATA:
                 first = _u64.unpack_from(data, at)[0]
                 inner = os.pread(descriptor, size, first * meta.page_bytes + _HEADER_BYTES)
             else:
                 inner = data[at : at + size]
             if len(inner) < size or size < _u64.size:
-                raise _Damaged("it was cut: a part of its list of free pages lies beyond its end")
+                raise _Damaged(
+                    "it is truncated: a part of its list of free pages lies beyond its end"
+                )
             count = _u64.unpack_from(inner)[0]
             yield from struct.unpack_from(f"<{min(count, size // 8 - 1)}Q", inner, 8)

@@ -1,17 +1,17 @@
-"""The metadata node: replicated storage below, served shards above.
+"""The metadata node: replicated storage, and the shard services on top of it.
 
-service        answers the `meta.*` methods of the shards that a node leads
+service        serves the `meta.*` methods of the shards that this node leads
 
 Storage, bottom up:
 
 log/           the write-ahead log that all groups share
-state/         the applied state of every group, and copies of it on their way elsewhere
-replicas/      the Raft groups: `host` runs them, `group` is one as services see it
+state/         the applied state of every group, and its snapshots and exports
+replicas/      the Raft groups: `host` runs them, `group` is the interface for services
 
 Services:
 
-leases/        who may trust what it has read; file locks; latches
+leases/        cache leases, file locks and latches
 journal/       records of small fsyncs, until their clients commit them
 transactions/  operations across shards
-shard/         one shard as its leader serves it: `led` first
+shard/         the shard leader; start with `leader`
 """

@@ -53,14 +53,14 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 ROOT_SHARD = 0
-FOLLOWS_S = 1.0
-"""How often workers see whether the shard follows another site's."""
-RISE_S = 1.0
-"""How often a shard compares its level with the cluster's."""
+SECONDARY_POLL_S = 1.0
+"""How often workers check whether the shard is on a secondary site."""
+LEVEL_POLL_S = 1.0
+"""How often a shard compares its feature level with the cluster's."""
 
 
 class MetaService:
-    """Serves clients on behalf of the shards led here."""
+    """Serves client requests for the shards that this node leads."""
 
     def __init__(
         self,
@@ -75,12 +75,12 @@ class MetaService:
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
     ) -> None:
-        """`trash_clock` says when what lies in the trash is too old, `level` the cluster's.
+        """Create the service; `trash_clock` times trash expiry, `level` is the feature level.
 
         `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
         a group's disks are full: `Room.is_full`. `admit` paces changes: `CatchUp.admit`.
         """
-        self.transactions = Transactions(shard_count=shard_count, led=self.led)
+        self.transactions = Transactions(shard_count=shard_count, leader_of=self.led)
         self._host = host
         self._clock = clock
         self._trash_clock = trash_clock or clock
@@ -91,13 +91,13 @@ class MetaService:
         self._level = level
         self._belongs = belongs
         self._workers = (
-            _while_writing(reap),
+            _while_primary(reap),
             self.transactions.recover,
             self._watch_locks,
-            _while_writing(self._empty_trash),
-            self._rise,
+            _while_primary(self._empty_trash),
+            self._sync_level,
             self._replay_journals,
-            *map(_while_writing, workers),
+            *map(_while_primary, workers),
         )
         self._led: dict[int, tuple[LedShard, trio.CancelScope]] = {}
         self._wake = trio.Event()
@@ -126,7 +126,7 @@ class MetaService:
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow leadership until cancelled."""
+        """Start and stop serving shards as leadership changes, until cancelled."""
         watched: set[int] = set()
         async with trio.open_nursery() as nursery:
             task_status.started()
@@ -140,23 +140,23 @@ class MetaService:
                         group.watch(lambda _group: self._wake.set())
                     try:
                         self._follow(nursery, group)
-                    except Unavailable as error:  # damaged: the host ends the node, saying so
+                    except Unavailable as error:  # damaged: the host reports it and stops
                         _LOG.warning("shard_not_led", group=number, error=str(error))
                 with trio.move_on_after(1.0):
                     await self._wake.wait()
 
     def led(self, shard: int) -> LedShard:
-        """Give the led shard. Raises NotLeader."""
-        led = self._led.get(shard)
-        if led is None or not led[0].group.is_leader:
+        """Return this node's leader object for a shard. Raises NotLeader."""
+        entry = self._led.get(shard)
+        if entry is None or not entry[0].group.is_leader:
             raise not_led(shard, self._host.groups.get(group_of(ShardId(shard))))
-        if led[0].group.state.get(keys.STATE) is None:
-            raise Unavailable(f"shard {shard} is being made; try again")
-        return led[0]
+        if entry[0].group.state.get(keys.STATE) is None:
+            raise Unavailable(f"shard {shard} is being created; try again")
+        return entry[0]
 
     def shards_led(self) -> list[LedShard]:
         """List the shards that are served here now."""
-        return [led for led, _ in self._led.values() if led.group.is_leader]
+        return [leader for leader, _ in self._led.values() if leader.group.is_leader]
 
     # --- leadership
 
@@ -171,25 +171,25 @@ class MetaService:
             current = None
         if leads and current is None:
             scope = trio.CancelScope()
-            led = LedShard(
+            leader = LedShard(
                 shard=shard, group=group, clock=self._clock, resolve=self.transactions.resolve,
                 belongs=self._belongs, level=self._level,
             )  # fmt: skip
-            self._led[shard] = (led, scope)
-            nursery.start_soon(self._serve_term, led, scope)
+            self._led[shard] = (leader, scope)
+            nursery.start_soon(self._serve_term, leader, scope)
             _LOG.info("shard_led", shard=shard, term=group.term)
 
-    async def _serve_term(self, led: LedShard, scope: trio.CancelScope) -> None:
+    async def _serve_term(self, leader: LedShard, scope: trio.CancelScope) -> None:
         with scope:
             try:
-                if led.group.state.get(keys.STATE) is None:
-                    await led.propose(commands.InitShard(root=led.shard == ROOT_SHARD))
-                await led.run(*self._workers)
+                if leader.group.state.get(keys.STATE) is None:
+                    await leader.propose(commands.InitShard(root=leader.shard == ROOT_SHARD))
+                await leader.run(*self._workers)
             except Retryable as error:
-                # leadership ended under it, or is about to: `_follow` looks again
-                _LOG.info("shard_term_ended", shard=led.shard, error=str(error))
-                if self._led.get(led.shard, (None,))[0] is led:
-                    del self._led[led.shard]
+                # Leadership has ended or is about to; `_follow` checks again.
+                _LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
+                if self._led.get(leader.shard, (None,))[0] is leader:
+                    del self._led[leader.shard]
 
     # --- handlers
 
@@ -203,116 +203,117 @@ class MetaService:
         return await self._mutations.run(self.led(request.shard), context.peer, request)
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
         if request.snapshot:
-            return led.serve_read(functools.partial(past.lookup, led.group, request))
-        session = _session(led, request.session, context)
-        return led.serve_read(functools.partial(_lookup_now, led, session, request))
+            return leader.serve_read(functools.partial(past.lookup, leader.group, request))
+        session = _session(leader, request.session, context)
+        return leader.serve_read(functools.partial(_lookup_now, leader, session, request))
 
     def _getattr(self, context: Context, request: meta.GetAttr, _payload: Any) -> Any:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
         if request.snapshot:
-            return led.serve_read(functools.partial(past.attributes, led.group, request))
-        session = _session(led, request.session, context)
+            return leader.serve_read(functools.partial(past.attributes, leader.group, request))
+        session = _session(leader, request.session, context)
 
         def now() -> meta.GetAttrReply:
-            led.check_pinnable(request.ino, request.lease)
-            led.check_readable(request.on_behalf or request.session, (request.ino,))
-            attr = read.attr(led.group.state, request.ino)
-            lease = led.grant(session, request.ino, request.lease)
-            return meta.GetAttrReply(at=led.group.applied, attr=attr, lease=lease)
+            leader.check_pinnable(request.ino, request.lease)
+            leader.check_readable(request.on_behalf or request.session, (request.ino,))
+            attr = read.attr(leader.group.state, request.ino)
+            lease = leader.grant(session, request.ino, request.lease)
+            return meta.GetAttrReply(at=leader.group.applied, attr=attr, lease=lease)
 
-        return led.serve_read(now)
+        return leader.serve_read(now)
 
     def _readdir(self, context: Context, request: meta.ReadDir, _payload: Any) -> Any:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
         if request.snapshot:
-            return led.serve_read(functools.partial(past.listing, led.group, request))
-        session = _session(led, request.session, context)
-        return led.serve_read(functools.partial(_readdir_now, led, session, request))
+            return leader.serve_read(functools.partial(past.listing, leader.group, request))
+        session = _session(leader, request.session, context)
+        return leader.serve_read(functools.partial(_readdir_now, leader, session, request))
 
     def _layout(self, context: Context, request: meta.Layout, _payload: Any) -> Any:
-        led = self.led(request.shard)
-        session = _session(led, request.session, context)
+        leader = self.led(request.shard)
+        session = _session(leader, request.session, context)
 
         if request.offset < 0 or request.length < 0:
-            raise Malformed("a layout begins at an offset and has a length, none below zero")
+            raise Malformed("a layout's offset and length must not be negative")
         if request.snapshot:
-            return led.serve_read(functools.partial(past.layout, led.group, request))
-        return led.serve_read(functools.partial(layouts.layout, led, session, request))
+            return leader.serve_read(functools.partial(past.layout, leader.group, request))
+        return leader.serve_read(functools.partial(layouts.layout, leader, session, request))
 
     async def _layouts(self, context: Context, request: Layouts, _payload: Any) -> LayoutsReply:
-        led = self.led(request.shard)
-        session = _session(led, request.session, context)
+        leader = self.led(request.shard)
+        session = _session(leader, request.session, context)
         if request.length < 0 or len(request.inos) > layouts.LAYOUTS_MAX:
             raise Malformed(
-                f"the first bytes of up to {layouts.LAYOUTS_MAX} files are asked for at once"
+                f"a layouts request takes up to {layouts.LAYOUTS_MAX} files and a "
+                "non-negative length"
             )
-        await led.free_soon(request.session, request.inos, of_readers=False)
-        reply = led.serve_read(functools.partial(layouts.layouts, led, session, request))
+        await leader.free_soon(request.session, request.inos, of_readers=False)
+        reply = leader.serve_read(functools.partial(layouts.layouts, leader, session, request))
         return reply if isinstance(reply, LayoutsReply) else await reply
 
     async def _accessed(self, _context: Context, request: Accessed, _payload: Any) -> meta.Empty:
-        led = self.led(request.shard)
-        if mirror.follows(led.group.state):
+        leader = self.led(request.shard)
+        if mirror.follows(leader.group.state):
             return meta.Empty()
-        return await access_times.keep(led, request)
+        return await access_times.keep(leader, request)
 
     def _getxattr(self, _context: Context, request: meta.GetXattr, _payload: Any) -> Any:
-        led = self.led(request.shard)
-        return led.serve_read(functools.partial(xattrs.value, led, request))
+        leader = self.led(request.shard)
+        return leader.serve_read(functools.partial(xattrs.value, leader, request))
 
     def _listxattr(self, _context: Context, request: meta.ListXattr, _payload: Any) -> Any:
-        led = self.led(request.shard)
-        return led.serve_read(functools.partial(xattrs.names, led, request))
+        leader = self.led(request.shard)
+        return leader.serve_read(functools.partial(xattrs.names, leader, request))
 
     def _statfs(self, _context: Context, request: meta.StatFs, _payload: Any) -> Any:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
 
         def now() -> meta.StatFsReply:
-            totals = read.totals(led.group.state)
+            totals = read.totals(leader.group.state)
             return meta.StatFsReply(
                 inodes=totals.inodes,
                 logical_bytes=totals.logical_bytes,
                 inline_bytes=totals.inline_bytes,
             )
 
-        return led.serve_read(now)
+        return leader.serve_read(now)
 
     def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
-        led = self.led(request.shard)
-        return led.serve_read(led.rooms.limited)
+        leader = self.led(request.shard)
+        return leader.serve_read(leader.rooms.limited)
 
     def _getlock(self, _context: Context, request: meta.GetLock, _payload: Any) -> Any:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
 
         def now() -> meta.GetLockReply:
-            state = led.group.state
-            led.check_readable(request.session, (request.ino,), in_doubt=False)
+            state = leader.group.state
+            leader.check_readable(request.session, (request.ino,), in_doubt=False)
             read.attr(state, request.ino)
-            holder = led.locks.in_the_way(request)
+            holder = leader.locks.in_the_way(request)
             if holder is not None:
                 record = read.session(state, holder.session)
                 name = record.name if record is not None else ""
                 holder = msgspec.structs.replace(holder, name=name)
-            return meta.GetLockReply(at=led.group.applied, holder=holder)
+            return meta.GetLockReply(at=leader.group.applied, holder=holder)
 
-        return led.serve_read(now)
+        return leader.serve_read(now)
 
     async def _lockwait(
         self, context: Context, request: meta.LockWait, _payload: Any
     ) -> meta.LockWaitReply:
-        led = self.led(request.shard)
-        led.table.known(request.session, context.peer)
-        return await led.locks.wait(request)
+        leader = self.led(request.shard)
+        leader.table.known(request.session, context.peer)
+        return await leader.locks.wait(request)
 
     def _lockgraph(self, _context: Context, request: LockGraph, _payload: Any) -> LockGraphReply:
         return self.led(ROOT_SHARD).lock_circles.report(request)
 
-    async def _watch_locks(self, led: LedShard) -> None:
+    async def _watch_locks(self, leader: LedShard) -> None:
         while self._shard_count() > 1:
             await trio.sleep(lock_graph.PERIOD_S)
-            await lock_graph.look(led.shard, led.locks, self.transactions.leaders)
+            await lock_graph.look(leader.shard, leader.locks, self.transactions.leaders)
 
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any
@@ -323,167 +324,169 @@ class MetaService:
         not_here: list[int] = []
         unknown: list[int] = []
         full: list[int] = []
-        kept = False
+        has_trash = False
         for shard in request.shards:
-            led = self._led.get(shard)
-            if led is None or not led[0].group.readable():
+            entry = self._led.get(shard)
+            if entry is None or not entry[0].group.readable():
                 not_here.append(shard)
                 continue
             if request.end:
-                led[0].check_owner(request.session, context.peer)
-                led[0].background(led[0].recalls.end, request.session)
+                entry[0].check_owner(request.session, context.peer)
+                entry[0].background(entry[0].recalls.end, request.session)
                 continue
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
-            if not led[0].renew(request.session, context.peer, drop):
+            if not entry[0].renew(request.session, context.peer, drop):
                 unknown.append(shard)
-            if self._is_full(led[0].group):
+            if self._is_full(entry[0].group):
                 full.append(shard)
-            kept = kept or is_kept(led[0].group.state)
+            has_trash = has_trash or is_kept(entry[0].group.state)
         return meta.RenewReply(
-            not_led=tuple(not_here), unknown=tuple(unknown), trash=kept, full=tuple(full)
+            not_led=tuple(not_here), unknown=tuple(unknown), trash=has_trash, full=tuple(full)
         )
 
     async def _holders(self, _context: Context, request: GetHolders, _payload: Any) -> Any:
-        led = self.led(request.shard)
-        await led.group.read_barrier()
-        return holders(led, request.ino)
+        leader = self.led(request.shard)
+        await leader.group.read_barrier()
+        return holders(leader, request.ino)
 
     def _trash(self, _context: Context, request: ListTrash, _payload: Any) -> Any:
         return trash.page(self.led(request.shard), request)
 
     async def _purge(self, _context: Context, request: PurgeTrash, _payload: Any) -> meta.Empty:
-        led = self.led(request.shard)
-        if mirror.follows(led.group.state):
+        leader = self.led(request.shard)
+        if mirror.follows(leader.group.state):
             check_follower((request,))
-        return await trash.purge(led, request)
+        return await trash.purge(leader, request)
 
-    async def _replay_journals(self, led: LedShard) -> None:
-        await led.replayer.run(
+    async def _replay_journals(self, leader: LedShard) -> None:
+        await leader.replayer.run(
             lambda node, request: self.transactions.leaders.call_node(
                 node, "meta.collect", request, CALL_S
             )
         )
 
-    async def _empty_trash(self, led: LedShard) -> None:
-        await trash.expire(led, self._trash_clock)
+    async def _empty_trash(self, leader: LedShard) -> None:
+        await trash.expire(leader, self._trash_clock)
 
-    async def _rise(self, led: LedShard) -> None:
-        """Have a shard be at the cluster's level."""
+    async def _sync_level(self, leader: LedShard) -> None:
+        """Keep a shard at the cluster's feature level."""
         while True:
-            with suppress(Retryable):  # at the next look
-                await led.group.rise(self._level())
-            await trio.sleep(RISE_S)
+            with suppress(Retryable):  # retried at the next poll
+                await leader.group.rise(self._level())
+            await trio.sleep(LEVEL_POLL_S)
 
     async def _snapshot(self, _context: Context, request: TakePart, _payload: Any) -> meta.Empty:
-        led = self.led(request.shard)
+        leader = self.led(request.shard)
         if request.stage == Stage.FREEZE:
-            await led.freezer.freeze(led, request.epoch)
+            await leader.freezer.freeze(leader, request.epoch)
         elif request.stage == Stage.MARK:
-            await led.freezer.mark(request.epoch)
+            await leader.freezer.mark(request.epoch)
         elif request.stage == Stage.HOLD:
-            await led.freezer.hold(led, request.epoch)
+            await leader.freezer.hold(leader, request.epoch)
         elif request.stage == Stage.REMEMBER:
-            await led.freezer.remember(request.epoch)
+            await leader.freezer.remember(request.epoch)
         elif request.stage == Stage.HIDE:
-            await led.curtain.draw(led)
+            await leader.curtain.draw(leader)
         elif request.stage == Stage.SEEN:
-            led.curtain.open()
+            leader.curtain.open()
         else:
-            led.freezer.thaw(request.epoch)
+            leader.freezer.thaw(request.epoch)
         return meta.Empty()
 
-    async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:  # noqa: C901 - a case a command
-        led = self.led(shard_of_group(GroupId(request.group)))
+    async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:  # noqa: C901 - one case per command
+        leader = self.led(shard_of_group(GroupId(request.group)))
         if request.read:
-            await led.group.read_barrier()
-            return InternalReply(result=queries.answer(led.group.state, request.command))
+            await leader.group.read_barrier()
+            return InternalReply(result=queries.answer(leader.group.state, request.command))
         command = commands.decode_command(request.command)
-        check_replication(led.shard, command, full=self._is_full(led.group))
+        check_replication(leader.shard, command, full=self._is_full(leader.group))
         match command:
             case commands.TxnPrepare():
-                await led.rooms.make(self.transactions.ask, (), command.steps)
-                result = await participant.prepare(led, command)
+                await leader.rooms.make(self.transactions.ask, (), command.steps)
+                result = await participant.prepare(leader, command)
             case commands.TxnDecide():
-                result = await participant.decide(led, command)
+                result = await participant.decide(leader, command)
             case commands.TxnFinish():
-                result = await participant.finish(led, command)
+                result = await participant.finish(leader, command)
             case commands.Show():
-                if not led.curtain.drawn:
-                    await led.curtain.draw(led)
-                _, (result,) = await led.propose(command)
+                if not leader.curtain.drawn:
+                    await leader.curtain.draw(leader)
+                _, (result,) = await leader.propose(command)
             case commands.MarkTree():
-                result = await participant.mark(led, command)
+                result = await participant.mark(leader, command)
             case commands.SetTrash():
-                result = await trash.set_retention(led, command)
+                result = await trash.set_retention(leader, command)
             case commands.SetCaps(epoch=epoch) if epoch:
-                result = await led.freezer.limit(command)
+                result = await leader.freezer.limit(command)
             case commands.Mend(ino=ino) | commands.DropEntry(parent=ino):
-                await led.recalls.clear(NOBODY, (ino,))
-                _, (result,) = await led.propose(command)
+                await leader.recalls.clear(NOBODY, (ino,))
+                _, (result,) = await leader.propose(command)
             case _:
-                _, (result,) = await led.propose(command)
-                led.wake_reaper()  # of a deleted snapshot there is something to trim
+                _, (result,) = await leader.propose(command)
+                leader.wake_reaper()  # a deleted snapshot leaves records to trim
         return InternalReply(result=results.encode_result(result))
 
 
-def _while_writing(
+def _while_primary(
     worker: Callable[[LedShard], Awaitable[None]],
 ) -> Callable[[LedShard], Awaitable[None]]:
-    """Have a worker that changes files rest while the shard follows another site's."""
+    """Wrap a worker that changes files, so that it pauses on a secondary site."""
 
-    async def run(led: LedShard) -> None:
+    async def run(leader: LedShard) -> None:
         while True:
-            if mirror.follows(led.group.state):
-                await trio.sleep(FOLLOWS_S)
+            if mirror.follows(leader.group.state):
+                await trio.sleep(SECONDARY_POLL_S)
                 continue
             async with open_tasks() as nursery:
-                nursery.start_soon(worker, led)
-                while not mirror.follows(led.group.state):  # noqa: ASYNC110 - applied state
-                    await trio.sleep(FOLLOWS_S)
+                nursery.start_soon(worker, leader)
+                while not mirror.follows(leader.group.state):  # noqa: ASYNC110 - applied state
+                    await trio.sleep(SECONDARY_POLL_S)
                 nursery.cancel_scope.cancel()
 
     return run
 
 
-def _session(led: LedShard, session: int, context: Context) -> Session | None:
+def _session(leader: LedShard, session: int, context: Context) -> Session | None:
     """Find the caller's session; 0 reads without leases."""
-    return led.table.known(session, context.peer) if session else None
+    return leader.table.known(session, context.peer) if session else None
 
 
-def _lookup_now(led: LedShard, session: Session | None, request: meta.Lookup) -> meta.LookupReply:
-    state = led.group.state
-    if lock := led.locked((request.parent, request.name)):
+def _lookup_now(
+    leader: LedShard, session: Session | None, request: meta.Lookup
+) -> meta.LookupReply:
+    state = leader.group.state
+    if lock := leader.locked((request.parent, request.name)):
         raise MustWaitError(lock=lock)
     reader = request.on_behalf or request.session
-    led.check_readable(reader, (request.parent,), in_doubt=False)
+    leader.check_readable(reader, (request.parent,), in_doubt=False)
     entry = read.lookup(state, request.parent, request.name)
     modes = Lease.READ if request.lease else Lease.NONE
     lease = 0
     if entry is not None and entry.attr is not None:
-        led.check_readable(reader, (entry.ino,))
-        lease = led.grant(session, entry.ino, modes)
-    directory_lease = led.grant(session, request.parent, modes)
+        leader.check_readable(reader, (entry.ino,))
+        lease = leader.grant(session, entry.ino, modes)
+    directory_lease = leader.grant(session, request.parent, modes)
     return meta.LookupReply(
-        at=led.group.applied, entry=entry, directory_lease=directory_lease, lease=lease
+        at=leader.group.applied, entry=entry, directory_lease=directory_lease, lease=lease
     )
 
 
 def _readdir_now(
-    led: LedShard, session: Session | None, request: meta.ReadDir
+    leader: LedShard, session: Session | None, request: meta.ReadDir
 ) -> meta.ReadDirReply:
-    state = led.group.state
+    state = leader.group.state
     limit = min(request.limit, past.ENTRIES_MAX)
     try:
-        led.check_readable(request.session, (request.ino,))
+        leader.check_readable(request.session, (request.ino,))
         entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)
-        led.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
+        leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
     except MustWaitError:
         if request.ahead:
             raise FsError(errno.EAGAIN, f"inode {request.ino}: others hold a lease") from None
         raise
     modes = Lease.READ if request.lease else Lease.NONE
-    leased = tuple(led.grant(session, e.ino, modes) if e.attr else 0 for e in entries)
-    lease = led.grant(session, request.ino, modes)
+    leased = tuple(leader.grant(session, e.ino, modes) if e.attr else 0 for e in entries)
+    lease = leader.grant(session, request.ino, modes)
     return meta.ReadDirReply(
-        at=led.group.applied, entries=tuple(entries), end=end, lease=lease, leased=leased
+        at=leader.group.applied, entries=tuple(entries), end=end, lease=lease, leased=leased
     )

@@ -1,20 +1,28 @@
-"""The storage node: sealed fragments on its disks, and its part of the dedupe index.
+"""The storage node: encrypted fragments on its disks, and its part of the dedupe index.
 
-    service    answers `store.*` over all disks of the node; chooses a disk; keeps disks going
-    transfer   its part in moves: lists, fetches, seals and drops fragments of groups
-    replacing  whether another node may replace a fragment here
-    figures    its state and counters
-    committer  gathers concurrent changes of a disk into groups that share one sync
-    engine     one disk: puts, gets, deletes, checkpoints; faults and space
-    jobs       what is asked of a disk, as values
-    reclaim    gives back the space of what was deleted
-    recovery   brings an index up to its logs after a crash, or builds it from nothing
-    index      where each fragment is; dedupe entries; kept in LMDB
-    entry      what the index knows of a fragment
-    scan       reads a log record by record, over damage and holes
-    volume     the append-only files themselves
-    identity   whose disk this is
-    place      how a disk lies in its directory, and how its index is opened
+    service    serves `store.*` over all disks of the node and picks a disk for each put
+    transfer   lists, fetches, fences and drops fragments for placement group moves
+    replacing  decides whether another node may overwrite a local fragment
+    stats      the node's statistics and warnings
+    scrubber   periodically verifies all stored fragments
+    verify     checks one fragment on disk against the index
+    repairer   rewrites a damaged fragment
+    stripes    deep scrub: verifies a segment across all its fragments
+    peers      reads and writes fragments on other storage nodes, for repair
+    reporter   sends scrub findings to the root group
+    opener     opens the node's disks and refuses wrong or missing ones
+    ledger     the persistent list of the node's disks
+    committer  group commit: concurrent changes to a disk share one sync
+    engine     one disk: puts, gets, deletes, checkpoints, faults and space
+    jobs       put and delete requests to a disk
+    reclaim    frees the space of deleted fragments
+    recovery   replays the logs into the index after a crash, or rebuilds the index
+    index      fragment locations and dedupe entries, in LMDB
+    entry      the index entry of a fragment
+    scan       reads a log record by record, skipping damage and holes
+    volume     the append-only log files
+    identity   the file that ties a disk to its cluster and node
+    layout     the directory layout of a disk, and opening its index
 
 The record format is `cfs.core.segment.record`; files come from `cfs.fs.disk`.
 """

@@ -1,9 +1,9 @@
-"""Group commit: the changes that arrive while one group is being synced form the next.
+"""Group commit: changes that arrive while one group is being synced form the next group.
 
-Owns the queue in front of a disk. One call of `Disk.commit` at a time runs in a thread; whoever
-queued a job waits for the call that carries it out. A job whose waiter was cancelled is carried out
-all the same: it is idempotent. Bound: `GROUP_BYTES_MAX` a group; the queue itself is bounded by
-the service's `QUEUE_BYTES_MAX`.
+Each disk has one queue. One `Disk.commit` runs at a time, in a thread, and each caller waits for
+the commit that includes its job. A job still runs if its caller is cancelled, which is safe because
+jobs are idempotent. A group is limited by `GROUP_BYTES_MAX`, and the queue by the service's
+`QUEUE_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
 
 GROUP_BYTES_MAX = 32 << 20
-"""A sync of this much takes 0.1 s at 350 MB/s: what a small put behind it waits at most."""
+"""Commit group size limit: syncing it delays the next put by 0.1 s at 350 MB/s."""
 CHECKPOINT_S = 1.0
-"""How often the index is written down: what a crash makes the next open read again."""
+"""Interval between index checkpoints, which limits log replay after a crash."""
 
 
 class Committer:
@@ -38,10 +38,10 @@ class Committer:
         self._due = trio.Event()
         self._closed = False
         self.writes = Histogram()
-        """Groups written, and how long each took."""
+        """The latency histogram of group commits."""
 
     async def carry_out(self, job: Put | Delete) -> None:
-        """Queue a job and wait until it is durable. Raises what it failed with."""
+        """Queue a put or delete and wait until it is durable. Raises the job's error."""
         if self._closed:
             raise Unavailable(f"disk {self.disk.name} is being closed")
         done = trio.Event()
@@ -55,12 +55,12 @@ class Committer:
             raise job.error
 
     def client_peak(self) -> int:
-        """Give the most bytes of clients that waited at once since the last call."""
+        """Return the peak of queued client bytes since the last call."""
         peak, self._client_peak = self._client_peak, self._client_bytes
         return peak
 
     async def run(self) -> None:
-        """Serve the queue until cancelled; what waits then is refused."""
+        """Commit queued jobs until cancelled, then fail the remaining ones."""
         try:
             while True:
                 if not self._queue:
@@ -75,7 +75,7 @@ class Committer:
             self._queue.clear()
 
     async def run_checkpoints(self) -> None:
-        """Write the index down when it is due, rebuild it when it is damaged, until cancelled."""
+        """Checkpoint the index when due and rebuild it when damaged, until cancelled."""
         disk = self.disk
         while True:
             with trio.move_on_after(CHECKPOINT_S):
@@ -100,7 +100,7 @@ class Committer:
             await self._threads.run(self.disk.commit, puts, deletes)
         except BaseException:
             for job, _ in group:
-                job.error = job.error or Unavailable("the group was interrupted: ask again")
+                job.error = job.error or Unavailable("the group commit was interrupted: try again")
             raise
         finally:
             self.writes.observe(trio.current_time() - began)

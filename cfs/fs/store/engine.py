@@ -1,24 +1,23 @@
-"""One disk of a storage node: fragments in volume logs, found through an index.
+"""One disk of a storage node: fragments in volume logs, located through an index.
 
-Owns the order of effects that makes a put durable and a delete final. `commit` takes a group of
-puts and deletes, one group at a time:
+Defines the order of effects that makes a put durable and a delete final. `commit` handles one group
+of puts and deletes at a time:
 
-    put      append record -> fdatasync -> index (memory) -> answered
-    delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> answered
+    put      append record -> fdatasync -> index (memory) -> reply
+    delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> reply
     later    `checkpoint`: fdatasync punched volumes -> commit index, synced -> remove empty volumes
 
-The index lags the logs and is brought up to them by `recovery` at open; when it is missing or
-damaged it is rebuilt. All calls block and may come from any thread; `commit`, `rebuild` and the
-decisive part of `checkpoint` exclude one another (the *lane*).
+The index lags the logs. `recovery` replays them into it at open, and rebuilds it if it is missing
+or damaged. All calls block and may come from any thread. The *write lock* serialises `commit`,
+`rebuild` and the critical part of `checkpoint`.
 
-Space: puts leave `reserve` bytes of the file system free, repair puts half of it; deletes and the
-index may use all. A write that meets a full disk all the same is cut off again.
+Space: puts leave `reserve` bytes of the file system free, and repair puts half of that. Deletes and
+the index may use everything. A write that still hits a full disk is truncated away.
 
-Faults: an error of an append, sync or punch fences the disk: it takes no more changes, for what a
-failed sync left is in the page cache and perhaps not on the disk, but goes on reading. The next
-open reads past the cache what no sync is known to have covered, and drops what the disk does not
-have. A read error counts as a corrupt read. A fenced disk is for an operator to replace, or to be
-opened again.
+Faults: a failed append, sync or punch fences the disk. It then serves reads but accepts no changes,
+because data from a failed sync may be in the page cache and not on the disk. The next open bypasses
+the cache for everything not known to be synced, and drops records that the disk lacks. A read error
+counts as a corrupt read. The operator replaces a fenced disk or reopens it.
 """
 
 from __future__ import annotations
@@ -64,15 +63,15 @@ from cfs.fs.store.volume import VOLUME_BYTES_MAX, VolumeLog
 from cfs.net.ports import WallClock
 
 FULL_BYTES = 4 << 20
-"""Less than the largest fragment above the reserve: the disk is full."""
+"""A disk is full when its free space above the reserve is less than one largest fragment."""
 REBUILT_MS = 3_600_000
-"""How long the status tells of an index that was rebuilt."""
+"""How long the status shows a warning after an index rebuild."""
 
 
 class Disk:
-    """See the module. The constructor opens the logs and recovers; it blocks.
+    """The fragment store on one disk. The constructor blocks to open the logs and recover.
 
-    Raises OSError when the disk fails, Newer when later software wrote what is on it.
+    Raises OSError if the disk fails, and Newer if a newer release wrote its contents.
     """
 
     def __init__(
@@ -94,7 +93,7 @@ class Disk:
         self._directory = directory
         self._open_store = open_store
         self._clock = clock
-        self._lane = threading.Lock()
+        self._write_lock = threading.Lock()
         self._checkpointing = threading.Lock()
         self._rebuilding = False
         total, _ = directory.usage()
@@ -113,13 +112,13 @@ class Disk:
         """Find a fragment; `index` -1: any one of the segment. Raises IndexDamaged."""
         fragments = self._readable()
         if index < 0:
-            found = fragments.of_segment(segment)
-            return found[0] if found else None
+            entries = fragments.of_segment(segment)
+            return entries[0] if entries else None
         entry = fragments.get(segment, index)
         return None if entry is None else (index, entry)
 
     def read_now(self, entry: Entry, offset: int, length: int) -> Buffer | None:
-        """Read and verify without waiting for the disk; None when that cannot be (or be right)."""
+        """Read and verify a range from the page cache; None if uncached or corrupt."""
         first, at, size = touched_blocks(entry, offset, length)
         try:
             data = self._log.read_now(entry.volume, entry.payload_at + at, size)
@@ -134,10 +133,10 @@ class Disk:
         reason = "its checksum does not match"
         seen: Entry | None = None
         while True:
-            found = self.find(segment, index)
-            if found is None:
+            located = self.find(segment, index)
+            if located is None:
                 raise NotFound(f"fragment {segment.hex()}.{index} is not on {self.name}")
-            entry = found[1]
+            entry = located[1]
             if entry == seen:  # read twice, wrong twice
                 break
             seen = entry
@@ -157,7 +156,7 @@ class Disk:
         raise Corrupt(f"fragment {segment.hex()}.{index} on {self.name}: {reason}")
 
     def damage_of(self, segment: bytes, index: int) -> tuple[Entry | None, str]:
-        """Say what is wrong with a fragment at rest; see `verify`. Raises IndexDamaged."""
+        """Return a stored fragment's entry and its damage, or "". Raises IndexDamaged."""
         return damage_of(self._readable(), self._log, self.disk_id, segment, index)
 
     def after(
@@ -179,7 +178,7 @@ class Disk:
 
     @property
     def usable(self) -> bool:
-        """Whether it takes changes."""
+        """Whether the disk accepts writes and deletes."""
         return not (self.fenced or self._rebuilding)
 
     @property
@@ -189,7 +188,7 @@ class Disk:
 
     @property
     def checkpoint_due(self) -> bool:
-        """Whether enough has gathered in memory."""
+        """Whether enough index changes are pending to need a checkpoint."""
         return self._index.pending > PENDING_MAX
 
     @property
@@ -198,31 +197,31 @@ class Disk:
         return bool(self._index.pending or self._index.dead)
 
     def counts(self) -> FragmentIndex:
-        """Give the index for its counters, whatever its state."""
+        """Return the index for reading its counters, even during a rebuild."""
         return self._index
 
     def allocated(self) -> int:
-        """Give the bytes of blocks the logs occupy."""
+        """Return the bytes of disk space that the logs occupy."""
         return self._log.allocated()
 
     def device(self) -> str:
-        """Name the file system it lies on."""
+        """Return the identifier of the disk's file system."""
         return self._directory.device()
 
     def room(self) -> tuple[int, int]:
-        """Give (total, free above the reserve, maybe negative) bytes."""
+        """Return the total bytes and the free bytes above the reserve (may be negative)."""
         total, free = self._directory.usage()
         return total, free + sum(list(self._index.unpunched.values())) - self.reserve_bytes
 
     # --- changing ------------------------------------------------------------------------------
 
     def commit(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
-        """Carry out a group; durable on return where `error` is None."""
-        with self._lane:
+        """Commit a group of jobs; those whose `error` is None are durable on return."""
+        with self._write_lock:
             jobs: list[Put | Delete] = [*puts, *deletes]
             try:
                 if not self.usable:
-                    raise Unavailable(f"disk {self.name} takes no changes now")
+                    raise Unavailable(f"disk {self.name} accepts no changes now")
                 if self._index.pending > 4 * PENDING_MAX:
                     raise Unavailable(f"disk {self.name}: its index cannot be written")
                 self._commit(puts, deletes)
@@ -234,10 +233,10 @@ class Disk:
                 for job in jobs:
                     job.error = job.error or Unavailable(f"disk {self.name} failed: {error}")
             if self._log.broken and not self.fenced:
-                self._fence(OSError(errno.EIO, "a failed append could not be cut off"))
+                self._fence(OSError(errno.EIO, "a failed append could not be truncated"))
 
     def checkpoint(self) -> None:
-        """Write the index down, finish deletions, remove empty volumes. Never raises OSError."""
+        """Persist the index, finish deletions and remove empty volumes. Never raises OSError."""
         with self._checkpointing:
             try:
                 self._checkpoint()
@@ -251,30 +250,31 @@ class Disk:
                 self.warnings.pop("index", None)
 
     def note_loss(self) -> None:
-        """Have fragments that this node stored made anew by others; durable on return.
+        """Durably record that this node lost fragments, so that the cluster rebuilds them.
 
         Raises OSError, NoSpace, IndexDamaged.
         """
         with self._checkpointing:
-            with self._lane:
+            with self._write_lock:
                 self._index.note_loss(self._now_ms())
             self._checkpoint()
 
     def rebuild(self) -> None:
-        """Build the index anew from the logs, after damage. Blocks for long."""
-        with self._checkpointing, self._lane:
+        """Rebuild a damaged index from the logs. Blocks for a long time."""
+        with self._checkpointing, self._write_lock:
             self._rebuilding = True
             unread = False
             try:
                 self._rebuild("a stored value fails its checksum", synced=True)
             except (CfsError, OSError) as error:
                 self._fence(error)
-                unread = isinstance(error, Newer)  # what is not in the index yet is not gone
+                # Fragments that are not indexed yet must not be reported as missing.
+                unread = isinstance(error, Newer)
             finally:
                 self._rebuilding = unread
 
     def close(self) -> None:
-        """Write the index down and let go of every file."""
+        """Checkpoint the index and close all files."""
         if self.usable:
             self.checkpoint()
         self._index.close()
@@ -284,21 +284,22 @@ class Disk:
 
     def _commit(self, puts: Sequence[Put], deletes: Sequence[Delete]) -> None:
         began = self._log.active, self._log.end
-        dying = list_dying(self._index, deletes)
-        fresh, dying_by_repair = self._admit(puts)
-        dying += dying_by_repair
+        tombstones = list_dying(self._index, deletes)
+        fresh, replaced = self._admit(puts)
+        tombstones += replaced
         try:
-            bury(self._log, self._index, dying, self._clock.time_ns())
-            places = self._store(fresh)
+            bury(self._log, self._index, tombstones, self._clock.time_ns())
+            locations = self._store(fresh)
             if (self._log.active, self._log.end) != began:
                 self._log.sync()
         except (CfsError, OSError):
-            # Nothing of the group is answered; without it the next open sees only what is durable.
+            # No job of the group is acknowledged. Truncate it, so that the next open sees only
+            # durable data.
             self._log.cut(began[1] if began[0] == self._log.active else 0)
             raise
         self._log.release()
-        forget_buried(self._index, dying)
-        for (put, record), (volume, offset) in zip(fresh, places, strict=False):
+        forget_buried(self._index, tombstones)
+        for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
             self._index.insert(put.segment, put.index, Entry.of(record, volume, offset))
         for delete in deletes:
             for segment in delete.segments:
@@ -306,7 +307,7 @@ class Disk:
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
     def _admit(self, puts: Sequence[Put]) -> tuple[list[tuple[Put, Record]], list[Tombstone]]:
-        """Choose the puts to write: new ones that have room; give what repairs replace, too."""
+        """Return the puts that are new and fit, and tombstones for the records they replace."""
         free = self._directory.usage()[1] if puts else 0
         if self._index.unpunched and free < self.reserve_bytes + sum(
             len(put.payload) + HEADER_BYTES_MAX + ALIGNMENT for put in puts
@@ -314,48 +315,48 @@ class Disk:
             punch_dead(self._log, self._index)
             free = self._directory.usage()[1]
         fresh: dict[tuple[bytes, int], tuple[Put, Record]] = {}
-        waiting: list[Tombstone] = []
+        replaced: list[Tombstone] = []
         now_ns = self._clock.time_ns()
         for put in puts:
             record = record_of(put, now_ns)
-            rival = fresh.get((put.segment, put.index))
-            known = self._index.get(put.segment, put.index)
-            if rival is not None:
-                if not is_same(rival[1], record):
+            duplicate = fresh.get((put.segment, put.index))
+            existing = self._index.get(put.segment, put.index)
+            if duplicate is not None:
+                if not is_same(duplicate[1], record):
                     put.error = differs(put)
                 continue
-            if known is not None and not put.replace:
-                if not is_same(known, record):
+            if existing is not None and not put.replace:
+                if not is_same(existing, record):
                     put.error = differs(put)
                     continue
-                if not put.repair or is_intact(self._log, known):
+                if not put.repair or is_intact(self._log, existing):
                     continue
             if free - record.span < (self.reserve_bytes // 2 if put.repair else self.reserve_bytes):
-                put.error = NoSpace(f"disk {self.name} has no room above its reserve")
+                put.error = NoSpace(f"disk {self.name} has no free space above its reserve")
                 continue
             free -= record.span
             fresh[put.segment, put.index] = put, record
-            if known is not None:
-                waiting.append(Tombstone(put.segment, put.index, known.volume, known.offset))
-        return list(fresh.values()), waiting
+            if existing is not None:
+                replaced.append(Tombstone(put.segment, put.index, existing.volume, existing.offset))
+        return list(fresh.values()), replaced
 
     def _store(self, fresh: list[tuple[Put, Record]]) -> list[tuple[int, int]]:
         if not fresh:
             return []
-        places = append_or_full(self._log, [(record, put.payload) for put, record in fresh])
-        if not places:
+        locations = append_or_full(self._log, [(record, put.payload) for put, record in fresh])
+        if not locations:
             for put, _ in fresh:
                 put.error = NoSpace(f"disk {self.name} is full")
-        return places
+        return locations
 
     def _checkpoint(self) -> None:
         while len(self._index.unpunched) > PUNCHES_MAX:
-            with self._lane:
+            with self._write_lock:
                 before = len(self._index.unpunched)
                 punch_dead(self._log, self._index, PUNCHES_MAX)
                 if not self.usable or len(self._index.unpunched) >= before:
                     break
-        with self._lane:
+        with self._write_lock:
             if not self.usable:
                 return
             punch_dead(self._log, self._index, PUNCHES_MAX)
@@ -364,7 +365,7 @@ class Disk:
             self._index.freeze(self._log.active, self._log.end)
         sync_volumes(self._log, (volume for volume, _ in punched))
         self._index.commit()
-        with self._lane:
+        with self._write_lock:
             self._index.drop_dead(punched)
             remove_volumes(self._log, self._index, empty)
 
@@ -395,9 +396,11 @@ class Disk:
         self._recover(synced=synced)
 
     def complaints(self) -> list[str]:
-        """Give the warnings; that the index was rebuilt is one for an hour."""
+        """Return the disk's current warnings; an index rebuild is reported for an hour."""
         old = self._now_ms() - self._rebuilt_ms > REBUILT_MS
-        return [said for what, said in self.warnings.items() if not (old and what == "rebuilt")]
+        return [
+            message for kind, message in self.warnings.items() if not (old and kind == "rebuilt")
+        ]
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
@@ -410,8 +413,10 @@ class Disk:
     def _fence(self, error: Exception) -> None:
         self.fenced = True
         self.warnings["fenced"] = (
-            f"disk {self.name} takes no changes: {error}"
+            f"disk {self.name} accepts no changes: {error}"
             if isinstance(error, Newer)
-            else f"disk {self.name} failed ({error}) and takes no changes: replace it, or restart"
-            " the node to try it again"
+            else (
+                f"disk {self.name} failed ({error}) and accepts no changes: replace it, or "
+                "restart the node to try it again"
+            )
         )

@@ -1,4 +1,4 @@
-"""What the index of a disk knows of a fragment, and of what lives in a volume."""
+"""Index records of a disk: fragment entries and per-volume usage."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.segment.record import HEADER_BYTES, Record, aligned
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a fragment is and what it is."""
+    """The location and coding parameters of a stored fragment."""
 
     volume: int
     offset: int
@@ -38,7 +38,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
     @staticmethod
     def of(record: Record, volume: int, offset: int) -> Entry:
-        """Make the entry of a fragment's record."""
+        """Build the index entry for a fragment's log record."""
         return Entry(
             volume=volume,
             offset=offset,
@@ -54,7 +54,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Use(msgspec.Struct, frozen=True):
-    """What lives in a volume, or on the disk. `raw` and `sealed` count fragments 0 only."""
+    """Live data in a volume or on a disk. `raw` and `sealed` count only fragment 0."""
 
     fragments: int = 0
     stored: int = 0
@@ -62,7 +62,7 @@ class Use(msgspec.Struct, frozen=True):
     sealed: int = 0
 
     def plus(self, index: int, entry: Entry, sign: int) -> Use:
-        """Add (`sign` 1) or take away (-1) a fragment."""
+        """Return the usage with a fragment added (`sign` 1) or removed (-1)."""
         first = sign if index == 0 else 0
         return Use(
             self.fragments + sign,

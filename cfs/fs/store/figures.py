@@ -1,4 +1,4 @@
-"""State and counters of a storage node: what its disks hold, have room for, and complain of."""
+"""Statistics of a storage node: disk usage, free space and warnings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.fs.store.engine import FULL_BYTES
 
 
 def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat:
-    """Sum up the open disks; `failed` says why others are not. A few system calls a disk."""
+    """Aggregate the open disks' statistics; `failed` has the errors of the other disks."""
     warnings = [*failed]
     disks: list[DiskStat] = []
     allocated = index_bytes = 0
@@ -19,7 +19,7 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         disk = committer.disk
         warnings += disk.complaints()
         try:
-            size, room = disk.room()
+            size, free = disk.room()
             allocated += disk.allocated()
             index_bytes += disk.counts().bytes_used()
             device = disk.device()
@@ -32,12 +32,12 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
                 disk_id=disk.disk_id,
                 device=device,
                 size=size,
-                free=max(0, room),
+                free=max(0, free),
                 reserve=disk.reserve_bytes,
                 usable=disk.usable,
             )
         )
-        if disk.usable and room >= FULL_BYTES:
+        if disk.usable and free >= FULL_BYTES:
             full = False
         elif disk.usable:
             warnings.append(_full_text(disk.name, size, disk.reserve_bytes))

@@ -1,4 +1,4 @@
-"""Who a disk belongs to: a small file, twice, in its directory.
+"""The identity file, stored twice, that ties a disk to its cluster and node.
 
 `cfs-disk.json` and `cfs-disk.copy.json`, each one JSON object:
 
@@ -33,7 +33,7 @@ _PROBE = "probe"
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """The file's content."""
+    """The contents of a disk's identity file."""
 
     format: int
     cluster_id: str
@@ -42,7 +42,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     check: int = 0
 
     def checksum(self) -> int:
-        """Give what `check` must be."""
+        """Compute the expected value of `check`."""
         text = f"{self.format},{self.cluster_id},{self.node_id},{self.disk_id}"
         return int(crc32c(text.encode()))
 
@@ -50,53 +50,53 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 def identify(
     directory: Directory, *, name: str, cluster_id: bytes, node_id: int, entropy: Entropy
 ) -> bytes:
-    """Give the disk id of a directory; a new directory becomes this node's, durably.
+    """Return a directory's disk id, durably initialising a new directory for this node.
 
     Raises Newer, Refused (another owner, unusable file system), OSError.
     """
-    known, found = _find(directory, name)
-    if known is None:
-        known = _make(directory, name, cluster_id, node_id, entropy)
-    _require_owner(known, name=name, cluster_id=cluster_id, node_id=node_id)
-    if len(found) < len(_NAMES) or None in found:
-        for each in _NAMES:
-            directory.write_whole(each, msgspec.json.encode(known))
-    return bytes.fromhex(known.disk_id)
+    identity, copies = _find(directory, name)
+    if identity is None:
+        identity = _make(directory, name, cluster_id, node_id, entropy)
+    _require_owner(identity, name=name, cluster_id=cluster_id, node_id=node_id)
+    if len(copies) < len(_NAMES) or None in copies:
+        for file_name in _NAMES:
+            directory.write_whole(file_name, msgspec.json.encode(identity))
+    return bytes.fromhex(identity.disk_id)
 
 
 def look_at(directory: Directory, *, name: str, cluster_id: bytes, node_id: int) -> str:
-    """Give the disk id of a directory, hexadecimal, changing nothing; empty: it has none.
+    """Return a directory's disk id in hex, or "" if it has none. Changes nothing.
 
     Raises Refused as `identify` does, OSError.
     """
-    known, _ = _find(directory, name)
-    if known is None:
+    identity, _ = _find(directory, name)
+    if identity is None:
         return ""
-    _require_owner(known, name=name, cluster_id=cluster_id, node_id=node_id)
-    return known.disk_id
+    _require_owner(identity, name=name, cluster_id=cluster_id, node_id=node_id)
+    return identity.disk_id
 
 
 def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identity | None]]:
-    """Give the identity and every copy of it; without one, none. Raises Refused, Newer."""
+    """Return the first valid disk identity, if any, and all copies. Raises Refused, Newer."""
     names = set(directory.names())
-    found = [_read(directory, each) for each in _NAMES if each in names]
-    for identity in found:
+    copies = [_read(directory, file_name) for file_name in _NAMES if file_name in names]
+    for identity in copies:
         if identity is not None and identity.format != FORMAT:
             raise _FORMAT.later(identity.format)
-    known = next((identity for identity in found if identity is not None), None)
-    if known is None and (found or any(each.endswith(".volume") for each in names)):
+    valid = next((identity for identity in copies if identity is not None), None)
+    if valid is None and (copies or any(file_name.endswith(".volume") for file_name in names)):
         raise Refused(
             f"{name} has volumes but no readable {_NAMES[0]}: restore that file, or empty the"
             " directory and let the cluster repair it"
         )
-    return known, found
+    return valid, copies
 
 
-def _require_owner(known: Identity, *, name: str, cluster_id: bytes, node_id: int) -> None:
-    if known.cluster_id != cluster_id.hex() or known.node_id != node_id:
+def _require_owner(identity: Identity, *, name: str, cluster_id: bytes, node_id: int) -> None:
+    if identity.cluster_id != cluster_id.hex() or identity.node_id != node_id:
         raise Refused(
-            f"{name} belongs to node {known.node_id} of cluster {known.cluster_id}, this is node"
-            f" {node_id} of cluster {cluster_id.hex()}: choose another directory"
+            f"{name} belongs to node {identity.node_id} of cluster {identity.cluster_id}, this is"
+            f" node {node_id} of cluster {cluster_id.hex()}: choose another directory"
         )
 
 
@@ -117,13 +117,13 @@ def _make(
     directory: Directory, name: str, cluster_id: bytes, node_id: int, entropy: Entropy
 ) -> Identity:
     _probe_punching(directory, name)
-    made = Identity(
+    identity = Identity(
         format=FORMAT,
         cluster_id=cluster_id.hex(),
         node_id=node_id,
         disk_id=entropy.random_bytes(16).hex(),
     )
-    return msgspec.structs.replace(made, check=made.checksum())
+    return msgspec.structs.replace(identity, check=identity.checksum())
 
 
 def _probe_punching(directory: Directory, name: str) -> None:
@@ -134,7 +134,7 @@ def _probe_punching(directory: Directory, name: str) -> None:
     except OSError as error:
         if error.errno in (errno.EOPNOTSUPP, errno.ENOSYS):
             raise Refused(
-                f"{name} lies on a file system that cannot punch holes: use ext4, xfs or btrfs"
+                f"{name} is on a file system that cannot punch holes: use ext4, xfs or btrfs"
             ) from None
         raise
     finally:

@@ -10,7 +10,7 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     M position                   volume(4) offset(8): the index holds every record before it
     M corrupt, M lost            counters(8)
     M lostms                     wall clock(8), ms, when logs last turned out to lack something
-    M scrub                      what the scrubber wants to know after a restart
+    M scrub                      the scrubber's saved progress
     M format                     the version, where it is a later one
 
     Entry: version 1 (1) volume(4) offset(8) payload length(4) data(2) parity(2) segment length(4)
@@ -21,10 +21,10 @@ of a later version are written, `M format` has named it before. The store has ev
 checksum, so another version is no damage.
 
 Changes collect in memory and go to the store together, synced, in `commit`, with the log position
-they reach: the store holds the state at one log position, and a crash loses what the log has.
+they reach: the store holds the state at one log position, and a crash loses only logged changes.
 Dedupe entries are in no log: losing the newest costs space, nothing else.
 
-Any thread may read. Fragments and positions change in one thread at a time (the disk's lane);
+Any thread may read. Fragments and positions change in one thread at a time (under the write lock);
 `publish` may come from another.
 """
 
@@ -52,21 +52,21 @@ PENDING_MAX = 20_000
 
 _entry = struct.Struct(">BIQIHHIQQQ")
 _use = struct.Struct(">IQQQ")
-_place = struct.Struct(">IQ")
+_location = struct.Struct(">IQ")
 _u16, _u32, _u64 = (struct.Struct(form) for form in (">H", ">I", ">Q"))
 _POSITION, _CORRUPT, _SCRUB = b"Mposition", b"Mcorrupt", b"Mscrub"
-_LOST, _LOST_MS, _NAMED = b"Mlost", b"Mlostms", b"Mformat"
+_LOST, _LOST_MS, _FORMAT_KEY = b"Mlost", b"Mlostms", b"Mformat"
 _VERSION = _FORMAT.version
 _encode_ref = packer(ChunkRef)
 _decode_ref = msgspec.msgpack.Decoder(ChunkRef).decode
 
 
 class IndexDamaged(Unavailable):
-    """The index cannot be read; it is being rebuilt from the logs: ask again."""
+    """The fragment index is unreadable and is being rebuilt from the logs; retry later."""
 
 
 class FragmentIndex:
-    """See the module. Raises IndexDamaged when the store gives no trustworthy answer, Newer."""
+    """The fragment and dedupe index of one disk. Raises IndexDamaged or Newer."""
 
     def __init__(self, store: Store) -> None:
         self.damaged = False
@@ -74,10 +74,10 @@ class FragmentIndex:
         self._lock, self._commit_lock = threading.Lock(), threading.Lock()
         self._pending: SortedDict[bytes, bytes | None] = SortedDict()
         self._frozen: SortedDict[bytes, bytes | None] = SortedDict()
-        if (named := self._get(_NAMED)) is not None:
-            raise _FORMAT.later(int.from_bytes(named, "big"))
+        if (version := self._get(_FORMAT_KEY)) is not None:
+            raise _FORMAT.later(int.from_bytes(version, "big"))
         position = self._get(_POSITION)
-        self.position: tuple[int, int] | None = _place.unpack(position) if position else None
+        self.position: tuple[int, int] | None = _location.unpack(position) if position else None
         self.corrupt_reads = self._number(_CORRUPT)
         self.lost = self._number(_LOST)
         self.lost_ms = self._number(_LOST_MS)
@@ -86,11 +86,11 @@ class FragmentIndex:
             for key, value in self._scan(b"V", b"W")
         }
         self.dead: dict[tuple[int, int], int] = {
-            _place.unpack_from(key, 1): _u32.unpack(value)[0]
+            _location.unpack_from(key, 1): _u32.unpack(value)[0]
             for key, value in self._scan(b"P", b"Q")
         }
         self.unpunched = dict(self.dead)
-        """Those of `dead` that nobody punched since the index was opened."""
+        """The dead records that have not been punched since the index was opened."""
         self.total = Use(
             *(sum(getattr(use, name) for use in self.volumes.values()) for name in _USE_FIELDS)
         )
@@ -105,8 +105,8 @@ class FragmentIndex:
     def of_segment(self, segment: bytes) -> list[tuple[int, Entry]]:
         """List the fragments of a segment."""
         start = b"F" + segment
-        found = self._scan(start, start + b"\xff\xff\xff")
-        return [(_u16.unpack_from(key, 17)[0], _decode(value)) for key, value in found]
+        rows = self._scan(start, start + b"\xff\xff\xff")
+        return [(_u16.unpack_from(key, 17)[0], _decode(value)) for key, value in rows]
 
     def after(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, Entry]]:
         """Yield fragments in order after `(segment, index)`; all from `(b"", 0)` on."""
@@ -115,7 +115,7 @@ class FragmentIndex:
             yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
 
     def insert(self, segment: bytes, index: int, entry: Entry) -> None:
-        """Enter a fragment; one that was elsewhere on this disk is dead."""
+        """Index a fragment, marking any earlier record of it on this disk as dead."""
         self.remove(segment, index, keep=(entry.volume, entry.offset))
         value = _encode(entry)
         with self._lock:
@@ -125,7 +125,7 @@ class FragmentIndex:
     def remove(
         self, segment: bytes, index: int, *, keep: tuple[int, int] | None = None
     ) -> Entry | None:
-        """Remove a fragment, note its record (unless it is at `keep`) as dead; give what it was."""
+        """Remove and return a fragment's entry; its record becomes dead unless at `keep`."""
         entry = self.get(segment, index)
         if entry is None:
             return None
@@ -137,25 +137,25 @@ class FragmentIndex:
         return entry
 
     def add_dead(self, volume: int, offset: int, length: int) -> None:
-        """Note that blocks are to be freed."""
+        """Mark a record as dead, so that its blocks are freed."""
         with self._lock:
             self.dead[volume, offset] = self.unpunched[volume, offset] = length
-            self._pending[b"P" + _place.pack(volume, offset)] = _u32.pack(length)
+            self._pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
 
-    def drop_dead(self, places: Iterable[tuple[int, int]]) -> None:
-        """Note that these are durably free."""
+    def drop_dead(self, locations: Iterable[tuple[int, int]]) -> None:
+        """Forget dead records whose blocks are durably free."""
         with self._lock:
-            for place in places:
-                self.unpunched.pop(place, None)
-                if self.dead.pop(place, None) is not None:
-                    self._pending[b"P" + _place.pack(*place)] = None
+            for location in locations:
+                self.unpunched.pop(location, None)
+                if self.dead.pop(location, None) is not None:
+                    self._pending[b"P" + _location.pack(*location)] = None
 
     def drop_volume(self, volume: int) -> None:
         """Forget a volume without fragments."""
         with self._lock:
             self.volumes.pop(volume, None)
             self._pending[b"V" + _u32.pack(volume)] = None
-        self.drop_dead([place for place in list(self.dead) if place[0] == volume])
+        self.drop_dead([location for location in list(self.dead) if location[0] == volume])
 
     def count_corrupt(self, count: int = 1) -> None:
         """Count reads that failed their checksum."""
@@ -172,24 +172,24 @@ class FragmentIndex:
             self._pending[_LOST] = _u64.pack(self.lost)
 
     def note_loss(self, now_ms: int) -> None:
-        """Note that fragments that were stored here are gone: others must give them."""
+        """Record that fragments stored on this disk were lost and need to be rebuilt."""
         with self._lock:
             self.lost_ms = now_ms
             self._pending[_LOST_MS] = _u64.pack(now_ms)
 
     def scrub_note(self) -> bytes | None:
-        """Give what the scrubber noted last, if this index knows of it."""
+        """Return the scrubber's saved progress, if any."""
         return self._get(_SCRUB)
 
-    def note_scrub(self, note: bytes) -> None:
-        """Keep a note of the scrubber; durable with the next commit."""
+    def note_scrub(self, progress: bytes) -> None:
+        """Save the scrubber's progress; it is durable after the next commit."""
         with self._lock:
-            self._pending[_SCRUB] = note
+            self._pending[_SCRUB] = progress
 
     # --- dedupe --------------------------------------------------------------------------------
 
     def find(self, chunk_id: bytes) -> ChunkRef | None:
-        """Look a chunk up."""
+        """Look up a chunk in the dedupe index."""
         value = self._get(b"D" + chunk_id)
         if value is None:
             return None
@@ -198,7 +198,7 @@ class FragmentIndex:
         return _decode_ref(value[1:])
 
     def publish(self, refs: Iterable[ChunkRef]) -> None:
-        """Enter chunks; the newest entry of a chunk wins."""
+        """Add chunks to the dedupe index; a chunk's newest entry wins."""
         with self._lock:
             for ref in refs:
                 self._pending[b"D" + ref.chunk_id] = b"\x01" + _encode_ref(ref)
@@ -206,16 +206,16 @@ class FragmentIndex:
 
     def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
         """List segments after `after` that dedupe entries point to, and those entries."""
-        found: list[tuple[bytes, list[ChunkRef]]] = []
+        rows: list[tuple[bytes, list[ChunkRef]]] = []
         for key, _ in self._scan(b"R" + after + b"\xff" * 33 if after else b"R", b"S"):
             segment, ref = key[1:17], self.find(key[17:])
-            if not found or found[-1][0] != segment:
-                found.append((segment, []))
-            if len(found) > limit:
-                return found[:limit]
+            if not rows or rows[-1][0] != segment:
+                rows.append((segment, []))
+            if len(rows) > limit:
+                return rows[:limit]
             if ref and ref.segment == segment:
-                found[-1][1].append(ref)
-        return found
+                rows[-1][1].append(ref)
+        return rows
 
     def forget(self, segment: bytes) -> None:
         """Remove the dedupe entries that point to a segment."""
@@ -232,7 +232,7 @@ class FragmentIndex:
 
     @property
     def pending(self) -> int:
-        """Changes that are in memory only."""
+        """The number of index changes that are only in memory."""
         return len(self._pending) + len(self._frozen)
 
     def freeze(self, volume: int, offset: int) -> None:
@@ -240,7 +240,7 @@ class FragmentIndex:
         with self._lock:
             if (volume, offset) != self.position:
                 self.position = volume, offset
-                self._pending[_POSITION] = _place.pack(volume, offset)
+                self._pending[_POSITION] = _location.pack(volume, offset)
             if self._frozen:  # an earlier commit failed: the newer values win
                 self._frozen.update(self._pending)
             else:
@@ -248,7 +248,7 @@ class FragmentIndex:
             self._pending = SortedDict()
 
     def commit(self) -> None:
-        """Write what was frozen; durable on return. On an error it stays frozen. Blocks."""
+        """Durably write the frozen changes, which stay frozen on an error. Blocks."""
         with self._commit_lock:
             frozen = self._frozen
             if frozen:
@@ -260,11 +260,11 @@ class FragmentIndex:
                 self._frozen = SortedDict()
 
     def bytes_used(self) -> int:
-        """Give the bytes the store occupies."""
+        """Return the bytes of disk space that the index occupies."""
         return self._store.bytes_used()
 
     def close(self) -> None:
-        """Close the store; what was not committed is replayed at the next open."""
+        """Close the store; uncommitted changes are replayed at the next open."""
         self._store.close()
 
     def _get(self, key: bytes) -> bytes | None:
@@ -286,21 +286,21 @@ class FragmentIndex:
                 for key in level.irange(start, end, inclusive=(True, False))
             }
         keys = iter(sorted(newer))
-        waiting = next(keys, None)
+        next_key = next(keys, None)
         try:
             for key, value in self._store.scan(start, end):
-                while waiting is not None and waiting < key:
-                    if (changed := newer[waiting]) is not None:
-                        yield waiting, changed
-                    waiting = next(keys, None)
+                while next_key is not None and next_key < key:
+                    if (changed := newer[next_key]) is not None:
+                        yield next_key, changed
+                    next_key = next(keys, None)
                 if key not in newer:
                     yield key, value
         except (Corrupt, lmdb.Error) as error:
             raise self._damage(error) from error
-        while waiting is not None:
-            if (changed := newer[waiting]) is not None:
-                yield waiting, changed
-            waiting = next(keys, None)
+        while next_key is not None:
+            if (changed := newer[next_key]) is not None:
+                yield next_key, changed
+            next_key = next(keys, None)
 
     def _damage(self, error: Exception) -> IndexDamaged:
         self.damaged = True

@@ -1,7 +1,7 @@
-"""What is asked of a disk: puts and deletes as values, and the small rules they obey.
+"""Put and delete requests to a disk, and the rules for comparing fragments.
 
-A fragment is immutable: the same bytes again (by the checksum of every block, and every parameter)
-are a success, others are refused.
+Fragments are immutable. Storing identical bytes again (same block checksums and parameters)
+succeeds, and different bytes are refused.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Put(msgspec.Struct, kw_only=True):
-    """A fragment to store; `error` tells how it went once `commit` returned."""
+    """A fragment to store; `commit` sets `error` if it fails."""
 
     segment: SegmentId
     index: int
@@ -29,7 +29,7 @@ class Put(msgspec.Struct, kw_only=True):
     repair: bool
     payload: bytes | memoryview
     replace: bool = False
-    """Proven right: written even where other bytes, or the same, are stored."""
+    """Whether the payload is verified and overwrites any stored version of the fragment."""
     error: CfsError | None = None
 
 
@@ -45,7 +45,7 @@ class Delete(msgspec.Struct, kw_only=True):
 
 
 def record_of(put: Put, now_ns: int) -> Record:
-    """Make the record of a put; computes its checksums."""
+    """Build the log record for a put, computing its checksums."""
     return Record(
         kind=RecordKind.FRAGMENT,
         segment=put.segment,
@@ -61,24 +61,26 @@ def record_of(put: Put, now_ns: int) -> Record:
     )
 
 
-def is_same(known: Entry | Record, record: Record) -> bool:
-    """Tell whether a stored fragment is the one a record describes."""
+def is_same(stored: Entry | Record, record: Record) -> bool:
+    """Return whether a stored fragment has the same contents as a record."""
     return (
-        known.payload_length == record.payload_length
-        and known.block_crcs == record.block_crcs
-        and known.data == record.data
-        and known.parity == record.parity
-        and known.segment_length == record.segment_length
+        stored.payload_length == record.payload_length
+        and stored.block_crcs == record.block_crcs
+        and stored.data == record.data
+        and stored.parity == record.parity
+        and stored.segment_length == record.segment_length
     )
 
 
 def differs(put: Put) -> Refused:
-    """Give the answer to other bytes under a name that is taken."""
-    return Refused(f"fragment {put.segment.hex()}.{put.index} is stored with other bytes")
+    """Return the error for a put that conflicts with the stored fragment."""
+    return Refused(
+        f"fragment {put.segment.hex()}.{put.index} is already stored with different bytes"
+    )
 
 
 def touched_blocks(entry: Entry, offset: int, length: int) -> tuple[int, int, int]:
-    """Give the first block a range touches, its offset, and the bytes of all blocks it touches."""
+    """Return the first block number, offset and length of the blocks covering a range."""
     first = offset // BLOCK_BYTES
     at = first * BLOCK_BYTES
     end = min(-(-(offset + length) // BLOCK_BYTES) * BLOCK_BYTES, entry.payload_length)
@@ -86,5 +88,5 @@ def touched_blocks(entry: Entry, offset: int, length: int) -> tuple[int, int, in
 
 
 def cut_range(data: bytes | bytearray, skip: int, length: int) -> Buffer:
-    """Give `length` bytes after `skip`, without a copy."""
+    """Return `length` bytes starting at `skip`, without copying."""
     return data if skip == 0 and length == len(data) else memoryview(data)[skip : skip + length]

@@ -1,22 +1,22 @@
-"""Which disks a storage node has, as its own directory remembers it; and what may take their place.
+"""The persistent list of a storage node's disks, and the rules for replacing them.
 
-A disk that is not mounted leaves an empty directory behind, on another file system. To take that
-for a new disk would hide the loss of all that the old one held. So the node keeps a list of its
-disks, `disks.json` in its directory:
+An unmounted disk leaves an empty directory on another file system. Treating that as a new disk
+would hide the loss of all the old disk's data. So the node lists its disks in `disks.json` in its
+own directory:
 
     format   1
-    disks    array of: disk_id (hexadecimal), path, given_up (an operator let another take its
-             place, or its path is configured no more; gone from the list once the loss is noted)
+    disks    array of: disk_id (hexadecimal), path, given_up (the operator replaced the disk, or its
+             path is no longer configured; removed from the list once the loss is recorded)
     check    in later formats: see `formats.check_of`
 
-and `judge` compares it with what lies at the configured paths, before anything is made there:
+`judge` compares the list with the configured paths before anything is created there:
 
-* A disk is known by its id, wherever it is mounted.
-* Where a disk of the list was, nothing else is taken, until `cfs node replace-disk` says so.
-* An empty directory becomes a disk by itself when no disk of the list can be meant by it.
+* A disk is identified by its id, wherever it is mounted.
+* Nothing else is accepted at a listed disk's path until `cfs node replace-disk` allows it.
+* An empty directory automatically becomes a disk if it cannot be a listed disk's mount point.
 
-A node of an earlier version has no list. Its disks are those that say so themselves (`identity`);
-and when the cluster map says that it has served before, an empty directory is no new disk.
+A node from an earlier release has no list. Its disks are those with its identity file (`identity`).
+If the cluster map shows that it has served before, an empty directory is not a new disk.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     """A disk of this node."""
 
     disk_id: str
-    """Hexadecimal; empty: an earlier version had it, and did not note the id."""
+    """The disk id in hex; empty if an earlier release used the disk without listing it."""
     path: str
-    """Absolute."""
+    """The absolute path of the disk's directory."""
     given_up: bool = False
 
 
@@ -50,110 +50,112 @@ class _List(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Sight(msgspec.Struct, frozen=True, kw_only=True):
-    """What lies at a configured path."""
+    """The result of probing a configured disk path."""
 
     path: str
     disk_id: str = ""
-    """Of a disk of this node; empty: there is none."""
+    """The id of this node's disk at the path, or "" if there is none."""
     what: str = "nothing"
-    """For people, where there is none: `nothing`, `an empty directory`, ..."""
+    """Describes a path without a disk, for messages: `nothing`, `an empty directory`, ..."""
     unusable: str = ""
-    """Why it cannot be used, whatever the list says: another node's, or it gives errors."""
+    """Why the path is unusable regardless of the list: another owner, or I/O errors."""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be done with the configured paths."""
+    """The result of comparing the disk list with the configured paths."""
 
     refused: dict[str, str]
-    """Paths that must not be used, and why, for people."""
+    """The paths that must not be used, each with a message that explains why."""
     lost: tuple[OwnedDisk, ...]
-    """Disks that are given up: what they held is to be made anew."""
+    """Abandoned disks, whose fragments must be rebuilt."""
 
 
 class Ledger:
-    """The list; `directory`: the node's, for what people are told to type."""
+    """A node's disk list; `directory` is the node's directory, used in messages."""
 
-    def __init__(self, note: Note, directory: str) -> None:
-        self._note = note
+    def __init__(self, file: Note, directory: str) -> None:
+        self._file = file
         self.directory = directory
 
     def read(self) -> tuple[OwnedDisk, ...] | None:
-        """Give the list; None when there never was one. Raises Corrupt, Newer, OSError."""
-        data = self._note.read()
+        """Return the disk list, or None if there is none. Raises Corrupt, Newer, OSError."""
+        data = self._file.read()
         if data is None:
             return None
         try:
             return read_json(data, _List, _FORMAT, f"{self.directory}/{FILE_NAME}").disks
         except UNREADABLE as error:
             raise Corrupt(
-                f"{self.directory}/{FILE_NAME} cannot be read ({error}): see that all disks of "
-                "this node are mounted, then remove that file"
+                f"{self.directory}/{FILE_NAME} cannot be read ({error}): check that all "
+                "disks of this node are mounted, then remove that file"
             ) from error
 
     def write(self, disks: Iterable[OwnedDisk]) -> None:
-        """Replace the list, durably. Raises OSError."""
-        made = _List(format=FORMAT, disks=tuple(sorted(disks, key=lambda d: (d.path, d.disk_id))))
-        self._note.write(msgspec.json.format(msgspec.json.encode(made)) + b"\n")
+        """Replace the disk list durably. Raises OSError."""
+        content = _List(
+            format=FORMAT, disks=tuple(sorted(disks, key=lambda d: (d.path, d.disk_id)))
+        )
+        self._file.write(msgspec.json.format(msgspec.json.encode(content)) + b"\n")
 
 
 def judge(
-    owned: Sequence[OwnedDisk] | None, sights: Sequence[Sight], *, served: bool, directory: str
+    owned: Sequence[OwnedDisk] | None, probes: Sequence[Sight], *, served: bool, directory: str
 ) -> Verdict:
-    """Compare the list with what lies there. `served`: the node has had disks, list or not."""
+    """Compare the disk list with the probed paths. `served`: the node had disks before."""
     if owned is None:
-        owned = unlisted(sights) if served else ()
-    refused = {sight.path: sight.unusable for sight in sights if sight.unusable}
-    refused |= _repeated(sights)
-    present = {sight.disk_id for sight in sights if sight.disk_id}
-    configured = {sight.path for sight in sights}
+        owned = unlisted(probes) if served else ()
+    refused = {probe.path: probe.unusable for probe in probes if probe.unusable}
+    refused |= _duplicates(probes)
+    present = {probe.disk_id for probe in probes if probe.disk_id}
+    configured = {probe.path for probe in probes}
     kept = [disk for disk in owned if not disk.given_up]
     replaced = {disk.path for disk in owned if disk.given_up}
     absent = [disk for disk in kept if disk.disk_id not in present]
-    homeless = [disk for disk in absent if disk.path not in configured]
+    unconfigured = [disk for disk in absent if disk.path not in configured]
     listed = {disk.disk_id for disk in kept}
-    for sight in sights:
-        if sight.path in refused or sight.path in replaced or sight.disk_id in listed - {""}:
+    for probe in probes:
+        if probe.path in refused or probe.path in replaced or probe.disk_id in listed - {""}:
             continue
-        here = next((disk for disk in absent if disk.path == sight.path), None)
-        if here is not None and not (sight.disk_id and not here.disk_id):
-            refused[sight.path] = _missing_text(sight, here.disk_id, directory)
-        elif here is None and homeless and not sight.disk_id:
-            refused[sight.path] = _moved_text(sight, homeless[0], directory)
+        expected = next((disk for disk in absent if disk.path == probe.path), None)
+        if expected is not None and not (probe.disk_id and not expected.disk_id):
+            refused[probe.path] = _missing_text(probe, expected.disk_id, directory)
+        elif expected is None and unconfigured and not probe.disk_id:
+            refused[probe.path] = _moved_text(probe, unconfigured[0], directory)
     given_up = [disk for disk in owned if disk.given_up]
-    return Verdict(refused=refused, lost=(*given_up, *(() if refused else homeless)))
+    return Verdict(refused=refused, lost=(*given_up, *(() if refused else unconfigured)))
 
 
-def unlisted(sights: Iterable[Sight]) -> tuple[OwnedDisk, ...]:
-    """Give the list that a node should have whose disks lie at these paths, all of them."""
-    return tuple(OwnedDisk(disk_id=sight.disk_id, path=sight.path) for sight in sights)
+def unlisted(probes: Iterable[Sight]) -> tuple[OwnedDisk, ...]:
+    """Build the disk list of a node that is assumed to have a disk at every probed path."""
+    return tuple(OwnedDisk(disk_id=probe.disk_id, path=probe.path) for probe in probes)
 
 
-def _repeated(sights: Sequence[Sight]) -> dict[str, str]:
-    found: dict[str, str] = {}
+def _duplicates(probes: Sequence[Sight]) -> dict[str, str]:
+    duplicates: dict[str, str] = {}
     first: dict[str, str] = {}
-    for sight in sights:
-        if sight.disk_id and first.setdefault(sight.disk_id, sight.path) != sight.path:
-            found[sight.path] = (
-                f"disk {sight.path} is a copy of {first[sight.disk_id]} (both are disk "
-                f"{sight.disk_id}): remove one of them from storage.disks"
+    for probe in probes:
+        if probe.disk_id and first.setdefault(probe.disk_id, probe.path) != probe.path:
+            duplicates[probe.path] = (
+                f"disk {probe.path} is a copy of {first[probe.disk_id]} (both are disk "
+                f"{probe.disk_id}): remove one of them from storage.disks"
             )
-    return found
+    return duplicates
 
 
-def _missing_text(sight: Sight, disk_id: str, directory: str) -> str:
-    named = f" (id {disk_id})" if disk_id else ""
-    there = f"disk {sight.disk_id}" if sight.disk_id else sight.what
+def _missing_text(probe: Sight, disk_id: str, directory: str) -> str:
+    id_text = f" (id {disk_id})" if disk_id else ""
+    actual = f"disk {probe.disk_id}" if probe.disk_id else probe.what
     return (
-        f"disk {sight.path}{named} of this node is missing, {there} is in its place: mount the "
-        f"disk; if it is lost for good: {_command(directory, sight.path)}"
+        f"disk {probe.path}{id_text} of this node is missing, {actual} is in its place: "
+        f"mount the disk; if it is permanently lost: {_command(directory, probe.path)}"
     )
 
 
-def _moved_text(sight: Sight, disk: OwnedDisk, directory: str) -> str:
+def _moved_text(probe: Sight, disk: OwnedDisk, directory: str) -> str:
     return (
-        f"disk {disk.disk_id} of this node, last at {disk.path}, is missing and {sight.what} is at "
-        f"{sight.path}: mount the disk there; if it is lost for good: "
-        f"{_command(directory, disk.path)}"
+        f"disk {disk.disk_id} of this node, last at {disk.path}, is missing and "
+        f"{probe.what} is at {probe.path}: mount the disk there; if it is permanently "
+        f"lost: {_command(directory, disk.path)}"
     )
 
 

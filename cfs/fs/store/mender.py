@@ -1,7 +1,7 @@
-"""Writes a damaged fragment anew: with its own bytes when only its header suffered, or the others'.
+"""Repairs a damaged fragment from its own payload, if intact, or from other nodes.
 
-What is written must match the checksums the index keeps of the fragment: those are checked
-themselves at every read of the index, so bytes rebuilt from a wrong peer are never taken over.
+The new payload must match the fragment's checksums in the index. Those are themselves verified on
+every index read, so bytes rebuilt from a faulty peer are never stored.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cfs.net.ports import Threads
 
 
 class Mender:
-    """Mends the fragments of one node."""
+    """Repairs the damaged fragments of one node."""
 
     def __init__(self, *, peers: Peers, threads: Threads, counted: Callable[[], None]) -> None:
         self._peers = peers
@@ -29,10 +29,10 @@ class Mender:
         self._counted = counted
 
     async def mend(
-        self, committer: Committer, segment: bytes, index: int, entry: Entry, said: str,
+        self, committer: Committer, segment: bytes, index: int, entry: Entry, detail: str,
         *, repair: bool,
     ) -> Finding:  # fmt: skip
-        """Repair what `said` is wrong with a fragment; give the finding, whatever came of it."""
+        """Return a finding for a damaged fragment, first repairing it if `repair` is set."""
         disk = committer.disk
         repaired = False
         if repair:
@@ -52,17 +52,17 @@ class Mender:
                         replace=True,
                     )
                 )
-                _, still = await self._threads.run(disk.damage_of, segment, index)
-                repaired = not still
-                said += "; written anew" if repaired else f"; written anew, and again {still}"
+                _, damage = await self._threads.run(disk.damage_of, segment, index)
+                repaired = not damage
+                detail += "; rewritten" if repaired else f"; rewritten, but still damaged: {damage}"
                 self._counted()
             except CfsError as error:
-                said += f"; cannot be repaired now: {error}"
+                detail += f"; cannot be repaired now: {error}"
         return Finding(
             kind="fragment",
             key=f"fragment {segment.hex()}.{index} {self._peers.node_id}",
             where=f"{self._peers.name_of(self._peers.node_id)} {disk.name}",
-            detail=said,
+            detail=detail,
             repaired=repaired,
             segment=segment,
             index=index,
@@ -81,7 +81,7 @@ class Mender:
         rebuilt = await self._peers.rebuild(segment, index, profile, entry.segment_length)
         if checksum_blocks(rebuilt) != entry.block_crcs:
             raise Corrupt(
-                "what the other fragments give is not what was stored here: "
-                "run cfs admin scrub --deep"
+                "the fragment rebuilt from the other nodes differs from the one stored "
+                "here: run cfs admin scrub --deep"
             )
         return rebuilt

@@ -1,12 +1,12 @@
-"""Opens the disks of a storage node: those that are its own, and no other.
+"""Opens the disks of a storage node and refuses any that are not its own.
 
-Looks at every configured path first, changing nothing, and has `ledger.judge` say which may be
-used. What may not be, or cannot, is named in `failed`. `open` may be called again: a disk that was
-mounted meanwhile, or replaced by `cfs node replace-disk`, is opened then; one that gave errors, or
-that later software wrote on, waits for a restart of the node.
+Every configured path is first probed read-only, and `ledger.judge` decides which may be used.
+Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
+mounted meanwhile or replaced with `cfs node replace-disk`. A disk that had I/O errors, or that a
+newer release wrote to, needs a node restart.
 
-Disks that were given up are forgotten only when their loss is noted on a disk that is open
-(`Disk.note_loss`): the root leader sees that in the heartbeat and has the fragments made anew.
+An abandoned disk leaves the list only after its loss is recorded on an open disk
+(`Disk.note_loss`). The root leader sees that in the heartbeat and rebuilds the fragments.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _LOG = structlog.get_logger()
 
 
 class DiskOpener:
-    """See the module. Without a `ledger` whatever is no other's is taken."""
+    """Opens a node's disks. Without a `ledger`, any disk without another owner is accepted."""
 
     def __init__(
         self,
@@ -46,135 +46,135 @@ class DiskOpener:
     ) -> None:
         self._node_id, self._cluster_id = node_id, cluster_id
         self._paths = {path.path: path for path in map(_path_of, disks)}
-        self._lent = {place.name for place in disks if isinstance(place, DiskPlace)}
-        """Paths whose directories others have locked, and keep."""
+        self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskPlace)}
+        """Paths whose directories the caller locked and remains responsible for."""
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._ledger = ledger
         self._served = served
         self._reserve_bytes = reserve_bytes
         self._disks: dict[str, Disk] = {}
-        self._places: dict[str, DiskPlace] = {}
+        self._handles: dict[str, DiskPlace] = {}
         self.failed: dict[str, str] = {}
-        """Why paths are not in use, for people."""
+        """An error message for each disk path that is not in use."""
         self._broken: dict[str, str] = {}
-        """Those of them that gave errors."""
-        self._later: dict[str, str] = {}
-        """Those of them that later software wrote on."""
+        """The failed paths that had I/O errors."""
+        self._too_new: dict[str, str] = {}
+        """The failed paths that a newer release wrote to."""
 
     async def open(self) -> list[Disk]:
-        """Open what is not open and may be; give those.
+        """Open all permitted disks that are not yet open, and return them.
 
         Raises Corrupt and Newer (the ledger), OSError.
         """
-        places: dict[str, DiskPlace] = {}
-        sights: dict[str, Sight] = {}
+        handles: dict[str, DiskPlace] = {}
+        probes: dict[str, Sight] = {}
 
-        async def look(path: DiskPath) -> None:
+        async def probe_path(path: DiskPath) -> None:
             disk = self._disks.get(path.path)
             if disk is not None:
-                sights[path.path] = Sight(path=path.path, disk_id=disk.disk_id.hex())
+                probes[path.path] = Sight(path=path.path, disk_id=disk.disk_id.hex())
                 return
-            sights[path.path], place = await self._threads.run(self._look, path)
-            if place is not None:
-                places[path.path] = place
+            probes[path.path], handle = await self._threads.run(self._probe, path)
+            if handle is not None:
+                handles[path.path] = handle
 
         async with open_tasks() as nursery:
             for path in self._paths.values():
-                nursery.start_soon(look, path)
-        verdict = await self._threads.run(self._judge, [sights[path] for path in self._paths])
+                nursery.start_soon(probe_path, path)
+        verdict = await self._threads.run(self._judge, [probes[path] for path in self._paths])
         self.failed = dict(verdict.refused)
         opened: list[Disk] = []
 
-        async def begin(path: DiskPath) -> None:
-            if await self._threads.run(self._open, path, places.get(path.path)):
+        async def open_disk(path: DiskPath) -> None:
+            if await self._threads.run(self._open, path, handles.get(path.path)):
                 opened.append(self._disks[path.path])
 
         async with open_tasks() as nursery:
             for path in self._paths.values():
                 if path.path in verdict.refused:
-                    self._let_go(path, places.get(path.path))
+                    self._unlock(path, handles.get(path.path))
                 elif path.path not in self._disks:
-                    nursery.start_soon(begin, path)
-        await self._threads.run(self._settle, verdict)
+                    nursery.start_soon(open_disk, path)
+        await self._threads.run(self._update_ledger, verdict)
         return opened
 
     def require_one(self) -> None:
-        """Raise what keeps the node from serving when no disk is open."""
+        """Raise an error with the reasons if no disk is open."""
         if self._disks:
             return
-        why = "; ".join(self.failed.values())
-        raise Unavailable(f"no disk could be opened: {why}") if self._broken else Refused(why)
+        reason = "; ".join(self.failed.values())
+        raise Unavailable(f"no disk could be opened: {reason}") if self._broken else Refused(reason)
 
     async def close(self) -> None:
-        """Close the disks, and let others have their directories."""
+        """Close the disks and unlock their directories."""
         while self._disks:
             path, disk = self._disks.popitem()
             await self._threads.run(disk.close)
-            self._let_go(self._paths[path], self._places.pop(path))
+            self._unlock(self._paths[path], self._handles.pop(path))
 
     # --- blocking
 
-    def _look(self, path: DiskPath) -> tuple[Sight, DiskPlace | None]:
-        if said := self._broken.get(path.path) or self._later.get(path.path):
-            return Sight(path=path.path, unusable=said), None
-        place: DiskPlace | None = None
+    def _probe(self, path: DiskPath) -> tuple[Sight, DiskPlace | None]:
+        if message := self._broken.get(path.path) or self._too_new.get(path.path):
+            return Sight(path=path.path, unusable=message), None
+        handle: DiskPlace | None = None
         try:
-            place = path.open(False)
+            handle = path.open(False)
             disk_id = look_at(
-                place.directory, name=place.name, cluster_id=self._cluster_id,
+                handle.directory, name=handle.name, cluster_id=self._cluster_id,
                 node_id=self._node_id,
             )  # fmt: skip
-            files = len(place.directory.names()) if not disk_id else 0
+            files = len(handle.directory.names()) if not disk_id else 0
         except FileNotFoundError:
-            return Sight(path=path.path), place
+            return Sight(path=path.path), handle
         except (OSError, CfsError) as error:
-            return Sight(path=path.path, unusable=self._note(path, error)), place
-        what = f"a directory with {files} other files" if files else "an empty directory"
-        return Sight(path=path.path, disk_id=disk_id, what=what), place
+            return Sight(path=path.path, unusable=self._record_error(path, error)), handle
+        contents = f"a directory with {files} other files" if files else "an empty directory"
+        return Sight(path=path.path, disk_id=disk_id, what=contents), handle
 
-    def _judge(self, sights: list[Sight]) -> Verdict:
+    def _judge(self, probes: list[Sight]) -> Verdict:
         if self._ledger is None:
-            unusable = {sight.path: sight.unusable for sight in sights if sight.unusable}
+            unusable = {probe.path: probe.unusable for probe in probes if probe.unusable}
             return Verdict(refused=unusable, lost=())
         directory = self._ledger.directory
-        return judge(self._ledger.read(), sights, served=self._served(), directory=directory)
+        return judge(self._ledger.read(), probes, served=self._served(), directory=directory)
 
-    def _open(self, path: DiskPath, place: DiskPlace | None) -> bool:
+    def _open(self, path: DiskPath, handle: DiskPlace | None) -> bool:
         try:
-            place = place or path.open(True)
+            handle = handle or path.open(True)
             disk_id = identify(
-                place.directory, name=place.name, cluster_id=self._cluster_id,
+                handle.directory, name=handle.name, cluster_id=self._cluster_id,
                 node_id=self._node_id, entropy=self._entropy,
             )  # fmt: skip
             disk = Disk(
-                name=place.name, disk_id=disk_id, directory=place.directory,
-                open_store=place.open_store, clock=self._clock, reserve_bytes=self._reserve_bytes,
+                name=handle.name, disk_id=disk_id, directory=handle.directory,
+                open_store=handle.open_store, clock=self._clock, reserve_bytes=self._reserve_bytes,
             )  # fmt: skip
         except (OSError, Refused) as error:
-            self.failed[path.path] = self._note(path, error)
-            self._let_go(path, place)
+            self.failed[path.path] = self._record_error(path, error)
+            self._unlock(path, handle)
             return False
-        self._disks[path.path], self._places[path.path] = disk, place
+        self._disks[path.path], self._handles[path.path] = disk, handle
         return True
 
-    def _note(self, path: DiskPath, error: OSError | CfsError) -> str:
-        """Give the words for what keeps a path from being used."""
+    def _record_error(self, path: DiskPath, error: OSError | CfsError) -> str:
+        """Return the message for a path's error, and remember errors that need a restart."""
         if isinstance(error, Newer):
-            return self._later.setdefault(path.path, f"disk {path.name} is not used: {error}")
+            return self._too_new.setdefault(path.path, f"disk {path.name} is not used: {error}")
         if isinstance(error, CfsError):
             return str(error)
-        said = f"disk {path.name} cannot be opened ({plain(error)}): {remedy_of(error)}"
-        self._broken[path.path] = said
-        return said
+        message = f"disk {path.name} cannot be opened ({plain(error)}): {remedy_of(error)}"
+        self._broken[path.path] = message
+        return message
 
-    def _let_go(self, path: DiskPath, place: DiskPlace | None) -> None:
+    def _unlock(self, path: DiskPath, handle: DiskPlace | None) -> None:
         """Unlock a directory that is not used, so that its file system can be unmounted."""
-        close: Callable[[], None] | None = getattr(place and place.directory, "close", None)
-        if close is not None and path.path not in self._lent:
+        close: Callable[[], None] | None = getattr(handle and handle.directory, "close", None)
+        if close is not None and path.path not in self._borrowed:
             close()
 
-    def _settle(self, verdict: Verdict) -> None:
-        """Bring the list up to what is open now; lost disks leave it once that is noted."""
+    def _update_ledger(self, verdict: Verdict) -> None:
+        """Update the disk list from the open disks; remove lost disks after recording the loss."""
         if self._ledger is None or not self._disks:
             return
         if verdict.lost:
@@ -185,23 +185,23 @@ class DiskOpener:
             except (OSError, CfsError) as error:
                 _LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
-        known = self._ledger.read()
-        now = [OwnedDisk(disk_id=d.disk_id.hex(), path=path) for path, d in self._disks.items()]
-        here, paths = {disk.disk_id for disk in now}, {disk.path for disk in now}
-        now += [
+        listed = self._ledger.read()
+        current = [OwnedDisk(disk_id=d.disk_id.hex(), path=path) for path, d in self._disks.items()]
+        open_ids, paths = {disk.disk_id for disk in current}, {disk.path for disk in current}
+        current += [
             disk
-            for disk in known or ()
+            for disk in listed or ()
             if disk not in verdict.lost
-            and disk.disk_id not in here
+            and disk.disk_id not in open_ids
             and (disk.disk_id or disk.path not in paths)
         ]
-        if known is None and self._served():  # what an earlier version had, and is not there
-            now += [OwnedDisk(disk_id="", path=path) for path in self.failed]
-        if set(now) != set(known or ()):
-            self._ledger.write(now)
+        if listed is None and self._served():  # missing disks from an earlier release
+            current += [OwnedDisk(disk_id="", path=path) for path in self.failed]
+        if set(current) != set(listed or ()):
+            self._ledger.write(current)
 
 
-def _path_of(place: DiskPlace | DiskPath) -> DiskPath:
-    if isinstance(place, DiskPath):
-        return place
-    return DiskPath(name=place.name, path=place.name, open=lambda _make: place)
+def _path_of(handle: DiskPlace | DiskPath) -> DiskPath:
+    if isinstance(handle, DiskPath):
+        return handle
+    return DiskPath(name=handle.name, path=handle.name, open=lambda _make: handle)

@@ -1,6 +1,6 @@
-"""The storage nodes as whoever repairs sees them: whole fragments, and what belongs where.
+"""Reads and writes whole fragments on any storage node, for scrub and repair.
 
-Owns nothing. Own fragments are asked for like any other's, without a connection.
+Stateless. Local fragments go through the same handlers, without a connection.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Peers:
-    """Fragments of all storage nodes, this one included."""
+    """Access to the fragments of all storage nodes, including this one."""
 
     def __init__(
         self,
@@ -44,19 +44,19 @@ class Peers:
         self._handlers = handlers
 
     def name_of(self, node: int) -> str:
-        """Name a node as people do."""
-        known = self._map().node(node)
-        return known.name if known is not None else f"node {node}"
+        """Return a node's name for use in messages."""
+        record = self._map().node(node)
+        return record.name if record is not None else f"node {node}"
 
     def members(self, segment: bytes) -> tuple[int, ...]:
-        """Give where the fragments of a segment belong, in fragment order."""
+        """Return the nodes that should hold a segment's fragments, in fragment order."""
         placement = self._map().placement
         if not placement:
             return ()
         return placement[placement_group_of(SegmentId(segment), len(placement))]
 
     def serving(self) -> list[int]:
-        """Give every storage node that should answer."""
+        """Return the storage nodes that are in service or draining."""
         return [
             n.node_id for n in self._map().nodes if n.role == Role.STORAGE and n.state in _SERVING
         ]
@@ -64,58 +64,58 @@ class Peers:
     async def get(self, node: int, segment: bytes, index: int) -> bytes:
         """Read a whole fragment (`index` -1: whichever). Raises NotFound, Corrupt, Unavailable."""
         request = GetFragment(segment=segment, index=index)
-        _, payload = await self._ask(node, "store.get", request)
+        _, payload = await self._call(node, "store.get", request)
         return bytes(payload)
 
     async def put(self, node: int, request: PutFragment, payload: Buffer) -> None:
         """Store a fragment; durable on return."""
-        await self._ask(node, "store.put", request, payload)
+        await self._call(node, "store.put", request, payload)
 
     async def forget_entries(self, segment: bytes) -> None:
-        """Have every node drop its dedupe entries of a segment; who does not answer keeps them."""
+        """Drop a segment's dedupe entries on every node, skipping nodes that fail."""
         for node in self.serving():
             try:
-                await self._ask(node, "store.forget", ForgetEntries(segments=(segment,)))
+                await self._call(node, "store.forget", ForgetEntries(segments=(segment,)))
             except CfsError:
                 continue
 
     async def rebuild(
         self, segment: bytes, index: int, profile: Profile, segment_length: int
     ) -> bytes:
-        """Make a fragment from those of the other nodes.
+        """Reconstruct a fragment from the fragments on other nodes.
 
         Raises Unavailable (nodes did not answer), NotFound or Corrupt (too few good ones are left).
         """
         length = erasure.fragment_length(segment_length, profile)
         failed: list[CfsError] = []
-        found: dict[int, Buffer] = {}
+        fragments: dict[int, Buffer] = {}
         others = [n for n in self.serving() if n != self.node_id]
         wanted = [-1] if profile.data == 1 else [i for i in range(profile.total) if i != index]
         for other in wanted:
             for node in self._likely(segment, other, others):
                 try:
-                    got = await self.get(node, segment, other)
+                    fragment = await self.get(node, segment, other)
                 except CfsError as error:
                     failed.append(error)
                     continue
-                if len(got) == length:
-                    found[other] = got
+                if len(fragment) == length:
+                    fragments[other] = fragment
                     break
-            if len(found) >= profile.data:
+            if len(fragments) >= profile.data:
                 break
-        if profile.data == 1 and found:
-            return bytes(found[-1])
-        if len(found) < profile.data:
-            raise worst(failed, f"{len(found)} of the {profile.data} fragments needed are good")
-        return erasure.reconstruct(index, found, profile)
+        if profile.data == 1 and fragments:
+            return bytes(fragments[-1])
+        if len(fragments) < profile.data:
+            raise worst(failed, f"{len(fragments)} of the {profile.data} fragments needed are good")
+        return erasure.reconstruct(index, fragments, profile)
 
     def _likely(self, segment: bytes, index: int, others: Iterable[int]) -> list[int]:
-        """Give the nodes that may hold a fragment, the likeliest first."""
+        """Return the nodes that may hold a fragment, the most likely first."""
         members = self.members(segment)
         first = members[index] if 0 <= index < len(members) else 0
         return sorted(others, key=lambda n: (n != first, n not in members, n))
 
-    async def _ask(
+    async def _call(
         self, node: int, method: str, request: Any, payload: Buffer = b""
     ) -> tuple[Any, Any]:
         if node != self.node_id:
@@ -128,13 +128,13 @@ class Peers:
         raise DeadlineExceeded(f"{method}: this node's own disks did not answer in time")
 
 
-def worst(failed: Iterable[CfsError], said: str) -> CfsError:
-    """Choose the error that says why: what may pass comes first."""
+def worst(failed: Iterable[CfsError], message: str) -> CfsError:
+    """Combine fragment read errors into one, preferring a transient error."""
     failed = list(failed)
     for error in failed:
         if not isinstance(error, Corrupt | NotFound):
-            return Unavailable(f"{said}, and others could not be asked: {error}")
+            return Unavailable(f"{message}, and other nodes could not be reached: {error}")
     for error in failed:
         if isinstance(error, Corrupt):
-            return Corrupt(f"{said}: {error}")
-    return NotFound(said)
+            return Corrupt(f"{message}: {error}")
+    return NotFound(message)

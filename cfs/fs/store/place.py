@@ -1,4 +1,4 @@
-"""Where a disk of a storage node is: its directory and the LMDB environment of its index.
+"""The directory layout of a storage disk, and opening its LMDB index.
 
 Decides the layout under a `--dir`: identity and volumes in the directory itself, the index in
 `index/`. The index may be deleted while the node is stopped: it is rebuilt.
@@ -22,11 +22,11 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.store.index import FragmentIndex
 
 OpenStore = Callable[[bool], Store]
-"""Open the index's store; True: an empty one, whatever was there."""
+"""Opens the index's store; with True, replaces it with an empty one."""
 
 
 class DiskPlace(msgspec.Struct, frozen=True, kw_only=True):
-    """A locked directory, how to open the store of its index, and what people call it."""
+    """A disk's locked directory, its display name, and a function to open its index."""
 
     name: str
     directory: Directory
@@ -34,23 +34,23 @@ class DiskPlace(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiskPath(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a disk should be: `name` for people, `path` wherever the process runs."""
+    """A configured disk location, with a display `name` and an absolute `path`."""
 
     name: str
     path: str
     open: Callable[[bool], DiskPlace]
-    """Lock the directory; True: make it when it is missing. Raises Refused, OSError."""
+    """Locks the directory, creating it first if passed True. Raises Refused, OSError."""
 
 
 def path_of(path: Path) -> DiskPath:
-    """Give a path for a disk; nothing is done to it yet."""
+    """Return a `DiskPath` for a directory without accessing it."""
     return DiskPath(
         name=str(path), path=str(path.absolute()), open=lambda make: place_on(path, make=make)
     )
 
 
 def place_on(path: Path, *, make: bool = True) -> DiskPlace:
-    """Lock a directory for a storage node, made when missing if so. Raises Refused, OSError."""
+    """Lock a disk directory, creating it if `make` is set. Raises Refused, OSError."""
     index = path / "index"
 
     def open_store(fresh: bool) -> Store:  # noqa: FBT001 - the port has one argument
@@ -73,8 +73,8 @@ def open_index(open_store: OpenStore, *, fresh: bool = False) -> FragmentIndex:
 
 
 def open_empty_index(open_store: OpenStore) -> FragmentIndex:
-    """Make a new index in place of whatever was there. Raises OSError."""
+    """Replace a disk's index with an empty one. Raises OSError."""
     try:
         return open_index(open_store, fresh=True)
     except (CfsError, lmdb.Error) as error:
-        raise OSError(errno.EIO, f"its index cannot be made: {error}") from error
+        raise OSError(errno.EIO, f"its index cannot be created: {error}") from error

@@ -1,11 +1,11 @@
-"""Proves segments: reads every fragment, wherever it is, and says what does not agree.
+"""Deep scrub: reads all fragments of a segment and reports inconsistencies.
 
-Fragments whose own checksums are right can still be wrong together. The segment itself decides:
-its table and every chunk carry checksums (`core.segment.container`), so of all choices of `k`
-fragments the one whose segment is whole is right, and every fragment that differs from its coding
-is wrong. Then what extents and dedupe entries say of the segment is compared with its table.
+Fragments with valid checksums can still be inconsistent with each other. The segment's table and
+chunks have their own checksums (`core.segment.container`). So the `k` fragments that decode to an
+intact segment are correct, and any fragment that differs from that segment's encoding is wrong.
+Extents and dedupe entries are then compared with the segment's table.
 
-Memory: the fragments of one segment at a time.
+Only one segment's fragments are in memory at a time.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from cfs.net.ports import Threads
 _LOG = structlog.get_logger()
 
 Place = tuple[int, int]
-"""(node, fragment index)"""
+"""A fragment location: (node, fragment index)."""
 
 
 class Proof(msgspec.Struct, kw_only=True):
-    """What proving one segment came to."""
+    """The result of verifying one segment."""
 
     bytes_read: int = 0
     findings: list[Finding] = msgspec.field(default_factory=list)
@@ -44,115 +44,123 @@ class _Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Prover:
-    """Proves and repairs; runs on any storage node."""
+    """Verifies and repairs stripes; can run on any storage node."""
 
     def __init__(self, *, peers: Peers, threads: Threads) -> None:
         self._peers = peers
         self._threads = threads
 
     async def prove(self, stripe: Stripe, *, repair: bool) -> Proof:
-        """Check one segment; raises nothing but what makes asking again worthwhile."""
-        proof = Proof()
+        """Verify one segment. Damage becomes a finding; only retryable errors are raised."""
+        result = Proof()
         profile = Profile(stripe.data, stripe.parity)
         length = erasure.fragment_length(stripe.segment_length, profile)
         good: dict[Place, bytes] = {}
         bad: dict[Place, str] = {}
         unknown: set[Place] = set()
-        for place in self._places(stripe, profile):
-            await self._read(stripe, place, length, good, bad, unknown)
-        proof.bytes_read = sum(map(len, good.values()))
+        for location in self._locations(stripe, profile):
+            await self._read(stripe, location, length, good, bad, unknown)
+        result.bytes_read = sum(map(len, good.values()))
         columns: dict[int, bytes] = {}
         for (_, index), fragment in good.items():
             columns.setdefault(index, fragment)
         if len(columns) < (1 if profile.data == 1 else profile.data):
-            await self._lost(stripe, profile, columns, bad, unknown, proof)
-            return proof
+            await self._report_loss(stripe, profile, columns, bad, unknown, result)
+            return result
         choice = await self._threads.run(choose, stripe, profile, good)
         if choice is None:
-            proof.findings.append(
-                self._finding(stripe, "stripe", -1, "", "no choice of its fragments gives a whole"
-                              " segment: its bytes are lost")
-            )  # fmt: skip
-            return proof
-        for place, fragment in good.items():
-            if bytes(choice.fragments[place[1]]) != fragment:
-                bad[place] = "its bytes disagree with the other fragments of its stripe"
-        await self._mend(stripe, profile, choice, good, bad, unknown, proof, repair=repair)
-        await self._compare(stripe, choice.rows, proof, repair=repair)
-        return proof
+            result.findings.append(
+                self._finding(
+                    stripe,
+                    "stripe",
+                    -1,
+                    "",
+                    (
+                        "no combination of its fragments decodes to an intact segment: its "
+                        "bytes are lost"
+                    ),
+                )
+            )
+            return result
+        for location, fragment in good.items():
+            if bytes(choice.fragments[location[1]]) != fragment:
+                bad[location] = "its bytes disagree with the other fragments of its stripe"
+        await self._repair(stripe, profile, choice, good, bad, unknown, result, repair=repair)
+        await self._compare(stripe, choice.rows, result, repair=repair)
+        return result
 
     async def _read(
-        self, stripe: Stripe, place: Place, length: int,
+        self, stripe: Stripe, location: Place, length: int,
         good: dict[Place, bytes], bad: dict[Place, str], unknown: set[Place],
     ) -> None:  # fmt: skip
         try:
-            fragment = await self._peers.get(place[0], stripe.segment, place[1])
+            fragment = await self._peers.get(location[0], stripe.segment, location[1])
         except NotFound:
             return
         except Corrupt as error:
-            bad[place] = str(error)
+            bad[location] = str(error)
         except CfsError:
-            unknown.add(place)
+            unknown.add(location)
         else:
             if len(fragment) == length:
-                good[place] = fragment
+                good[location] = fragment
             else:
-                bad[place] = f"it has {len(fragment)} bytes, not {length}"
+                bad[location] = f"it has {len(fragment)} bytes, not {length}"
 
-    def _places(self, stripe: Stripe, profile: Profile) -> list[Place]:
-        """Give everywhere a fragment is known or meant to be, each once."""
-        places = dict.fromkeys(stripe.holders)
+    def _locations(self, stripe: Stripe, profile: Profile) -> list[Place]:
+        """Return the distinct locations where a stripe's fragments are or should be."""
+        locations = dict.fromkeys(stripe.holders)
         if profile.data > 1:
             members = self._peers.members(stripe.segment)
             for index, node in enumerate(members[: profile.total]):
-                if not any(held == index for _, held in places):
-                    places[node, index] = None
-        return list(places)
+                if not any(held == index for _, held in locations):
+                    locations[node, index] = None
+        return list(locations)
 
-    async def _lost(
+    async def _report_loss(
         self, stripe: Stripe, profile: Profile, columns: Mapping[int, bytes],
-        bad: Mapping[Place, str], unknown: set[Place], proof: Proof,
+        bad: Mapping[Place, str], unknown: set[Place], result: Proof,
     ) -> None:  # fmt: skip
         if unknown:
             return  # nodes that do not answer may hold the rest
-        said = "; ".join(f"fragment {p[1]} on {self._peers.name_of(p[0])}: {w}"
+        detail = "; ".join(f"fragment {p[1]} on {self._peers.name_of(p[0])}: {w}"
                          for p, w in bad.items())  # fmt: skip
-        proof.findings.append(
+        result.findings.append(
             self._finding(
                 stripe, "stripe", -1, "",
                 f"{len(columns)} good fragments are left where {profile.data} are needed: its bytes"
-                f" are lost {said}",
+                f" are lost {detail}",
             )
         )  # fmt: skip
 
-    async def _mend(
+    async def _repair(
         self, stripe: Stripe, profile: Profile, choice: _Choice, good: Mapping[Place, bytes],
-        bad: Mapping[Place, str], unknown: set[Place], proof: Proof, *, repair: bool,
+        bad: Mapping[Place, str], unknown: set[Place], result: Proof, *, repair: bool,
     ) -> None:  # fmt: skip
-        for place, said in bad.items():
-            await self._write(stripe, choice, place, said, proof, repair=repair)
-        have = {index for _, index in (*good, *bad)}
+        for location, detail in bad.items():
+            await self._write(stripe, choice, location, detail, result, repair=repair)
+        present = {index for _, index in (*good, *bad)}
         serving = self._peers.serving()
         members = self._peers.members(stripe.segment)
         taken = {node for node, _ in (*good, *bad, *unknown)}
         for index in range(profile.total):
-            if index in have or any(index == i for _, i in unknown):
+            if index in present or any(index == i for _, i in unknown):
                 continue
             if profile.data > 1:
                 node = members[index] if index < len(members) else 0
             else:
                 node = next((n for n in members if n in serving and n not in taken), 0)
             if node not in serving:
-                continue  # its home is away: repair's business, and nothing is wrong at rest
+                continue  # its node is offline: a matter for repair, not a scrub finding
             taken.add(node)
-            said = "it is missing from its stripe"
-            await self._write(stripe, choice, (node, index), said, proof, repair=repair)
+            detail = "it is missing from its stripe"
+            await self._write(stripe, choice, (node, index), detail, result, repair=repair)
 
     async def _write(
-        self, stripe: Stripe, choice: _Choice, place: Place, said: str, proof: Proof,
+        self, stripe: Stripe, choice: _Choice, location: Place, detail: str, result: Proof,
         *, repair: bool,
     ) -> None:  # fmt: skip
-        node, index = place
+        node, index = location
         repaired = False
         if repair:
             request = PutFragment(
@@ -169,30 +177,32 @@ class Prover:
             try:
                 await self._peers.put(node, request, choice.fragments[index])
                 repaired = True
-                said += "; written anew"
+                detail += "; rewritten"
             except CfsError as error:
-                said += f"; cannot be repaired now: {error}"
+                detail += f"; cannot be repaired now: {error}"
         where = self._peers.name_of(node)
         key = f"fragment {stripe.segment.hex()}.{index} {node}"
-        proof.findings.append(
-            Finding(kind="fragment", key=key, where=where, detail=said, repaired=repaired,
+        result.findings.append(
+            Finding(kind="fragment", key=key, where=where, detail=detail, repaired=repaired,
                     segment=stripe.segment, index=index)
         )  # fmt: skip
 
     async def _compare(
-        self, stripe: Stripe, rows: list[container.Row], proof: Proof, *, repair: bool
+        self, stripe: Stripe, rows: list[container.Row], result: Proof, *, repair: bool
     ) -> None:
         held = {(r.chunk_id, r.at, r.stored, r.raw, r.key_version) for r in rows}
         for chunk in stripe.extents:
             if _as_row(chunk) not in held:
-                said = (f"an extent names chunk {chunk.chunk_id.hex()[:16]} at {chunk.at}, and the"
-                        " segment does not hold it there")  # fmt: skip
-                proof.findings.append(self._finding(stripe, "extent", chunk.at, "", said))
+                detail = (
+                    f"an extent names chunk {chunk.chunk_id.hex()[:16]} at {chunk.at}, and the"
+                    " segment does not hold it there"
+                )
+                result.findings.append(self._finding(stripe, "extent", chunk.at, "", detail))
         if all(_as_row(chunk) in held for chunk in stripe.entries):
             return
         if repair:
             await self._peers.forget_entries(stripe.segment)
-        proof.findings.append(
+        result.findings.append(
             msgspec.structs.replace(
                 self._finding(stripe, "dedupe", -1, "", "dedupe entries name chunks that the"
                               " segment does not hold there" + "; dropped" * repair),
@@ -200,13 +210,13 @@ class Prover:
             )
         )  # fmt: skip
 
-    def _finding(self, stripe: Stripe, kind: str, number: int, where: str, said: str) -> Finding:
+    def _finding(self, stripe: Stripe, kind: str, number: int, where: str, detail: str) -> Finding:
         name = f"{kind} {stripe.segment.hex()}" + (f" {number}" if number >= 0 else "")
-        return Finding(kind=kind, key=name, where=where, detail=said, segment=stripe.segment)
+        return Finding(kind=kind, key=name, where=where, detail=detail, segment=stripe.segment)
 
 
 def choose(stripe: Stripe, profile: Profile, good: Mapping[Place, bytes]) -> _Choice | None:
-    """Find fragments whose segment is whole; give its table and its coding. Blocks."""
+    """Find fragments that decode to an intact segment; return its table and encoding."""
     if profile.data == 1:
         candidates: Iterable[bytes] = dict.fromkeys(good.values())
     else:
@@ -227,7 +237,7 @@ def choose(stripe: Stripe, profile: Profile, good: Mapping[Place, bytes]) -> _Ch
 
 
 def whole(segment: bytes, length: int) -> list[container.Row] | None:
-    """Give a segment's table if every byte of it matches its checksums."""
+    """Return a segment's table if the whole segment matches its checksums."""
     try:
         rows = container.parse_table(segment)
         for row in rows:

@@ -1,8 +1,9 @@
-"""Giving back the space of dead records: tombstones, holes, empty volumes.
+"""Reclaims the space of deleted records: tombstones, hole punching, empty volumes.
 
-Decides the order in which a death becomes final. Tombstone durable -> index forgets the fragment
-and notes its record as dead -> blocks punched -> volume synced -> note dropped -> and only when no
-record is dead and unpunched may a volume without fragments go, with the tombstones it holds.
+A deletion becomes final in this order: the tombstone is durable; the index removes the fragment and
+marks its record dead; the blocks are punched; the volume is synced; the dead mark is dropped. A
+volume without fragments, and the tombstones in it, may be removed only when no dead record is left
+unpunched.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ SMALL_SHARE = 8
 
 
 def reserve_of(total: int) -> int:
-    """Give what puts leave free of a disk: a hundredth, at least 64 MiB.
+    """Return the space that puts leave free on a disk: 1%, but at least 64 MiB.
 
-    On a small disk an eighth at most: it would never take anything.
+    It is capped at an eighth, so that a small disk can still store data.
     """
     return max(min(RESERVE_BYTES_MIN, total // SMALL_SHARE), total // RESERVE_SHARE)
 
@@ -47,7 +48,7 @@ def reserve_of(total: int) -> int:
 def append_or_full(
     log: VolumeLog, records: list[tuple[Record, bytes | memoryview]]
 ) -> list[tuple[int, int]]:
-    """Append and give the places; none when the disk is full (and the tail cut off again)."""
+    """Append records and return their locations; on a full disk, undo and return []."""
     try:
         return log.append(records)
     except OSError as error:
@@ -57,28 +58,28 @@ def append_or_full(
 
 
 def list_dying(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tombstone]:
-    """Name every fragment that is to be deleted, once."""
-    doomed: dict[tuple[bytes, int], Entry | None] = {}
+    """Return one tombstone for each stored fragment that the deletes cover."""
+    entries: dict[tuple[bytes, int], Entry | None] = {}
     for delete in deletes:
         for segment in delete.segments:
-            doomed.update({(segment, i): entry for i, entry in index.of_segment(segment)})
+            entries.update({(segment, i): entry for i, entry in index.of_segment(segment)})
         for segment, number in delete.fragments:
-            doomed[segment, number] = index.get(segment, number)
+            entries[segment, number] = index.get(segment, number)
     return [
         Tombstone(SegmentId(segment), number, entry.volume, entry.offset)
-        for (segment, number), entry in doomed.items()
+        for (segment, number), entry in entries.items()
         if entry is not None
     ]
 
 
-def bury(log: VolumeLog, index: FragmentIndex, dying: list[Tombstone], now_ns: int) -> None:
-    """Append tombstones. On a disk with no room for them the dying make it first.
+def bury(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone], now_ns: int) -> None:
+    """Append tombstones; on a full disk, first punch the deleted records to free space.
 
-    A crash in between leaves entries without blocks: their deletion was not answered, and works
-    when it is asked for again. Raises NoSpace when there is no room even then, OSError.
+    A crash in between leaves index entries without blocks. That deletion was never acknowledged,
+    and a retry completes it. Raises NoSpace if there is still no space, or OSError.
     """
-    for at in range(0, len(dying), TOMBSTONES_MAX):
-        part = dying[at : at + TOMBSTONES_MAX]
+    for at in range(0, len(tombstones), TOMBSTONES_MAX):
+        part = tombstones[at : at + TOMBSTONES_MAX]
         payload = encode_tombstones(part)
         record = Record(
             kind=RecordKind.TOMBSTONE,
@@ -90,30 +91,30 @@ def bury(log: VolumeLog, index: FragmentIndex, dying: list[Tombstone], now_ns: i
             continue
         _clear(log, index, part)
         if not append_or_full(log, [(record, payload)]):
-            raise NoSpace("the disk is full and deleting needs a block: ask again")
+            raise NoSpace("the disk is full and deleting needs a block: try again")
 
 
-def forget_buried(index: FragmentIndex, dying: Iterable[Tombstone]) -> None:
-    """Remove from the index what durable tombstones name."""
-    for tombstone in dying:
+def forget_buried(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> None:
+    """Remove the fragments with durable tombstones from the index."""
+    for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)
-        place = tombstone.volume, tombstone.offset
-        if entry is not None and (entry.volume, entry.offset) == place:
+        location = tombstone.volume, tombstone.offset
+        if entry is not None and (entry.volume, entry.offset) == location:
             index.remove(tombstone.segment, tombstone.index)
 
 
 def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -> None:
     """Free the blocks of dead records that were not punched yet. Raises OSError."""
-    for place, length in list(index.unpunched.items())[:limit]:
+    for location, length in list(index.unpunched.items())[:limit]:
         try:
-            log.punch(*place, length)
+            log.punch(*location, length)
         except NotFound:
             pass
         except OSError as error:
-            if error.errno != errno.ENOSPC:  # no block to split an extent: again later
+            if error.errno != errno.ENOSPC:  # no block to split an extent: retry later
                 raise
             continue
-        del index.unpunched[place]
+        del index.unpunched[location]
 
 
 def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
@@ -128,7 +129,7 @@ def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
 
 
 def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:
-    """Make holes durable. Raises OSError."""
+    """Sync volumes to make their punched holes durable. Raises OSError."""
     for volume in sorted(set(volumes)):
         try:
             log.sync(volume)
@@ -145,9 +146,9 @@ def remove_volumes(log: VolumeLog, index: FragmentIndex, volumes: list[int]) -> 
         log.sync_names()
 
 
-def _clear(log: VolumeLog, index: FragmentIndex, dying: list[Tombstone]) -> None:
-    for tombstone in dying:
+def _clear(log: VolumeLog, index: FragmentIndex, tombstones: list[Tombstone]) -> None:
+    for tombstone in tombstones:
         entry = index.get(tombstone.segment, tombstone.index)
         if entry is not None:
             log.punch(entry.volume, entry.offset, entry.span)
-    sync_volumes(log, (tombstone.volume for tombstone in dying))
+    sync_volumes(log, (tombstone.volume for tombstone in tombstones))

@@ -1,28 +1,28 @@
-"""Bringing an index up to its logs: after a crash from the recorded position, or from nothing.
+"""Replays a disk's logs into its index: from the checkpoint after a crash, or from scratch.
 
-Decides which bytes of a log count. Three claims, and why they hold:
+Three guarantees, and why they hold:
 
-* *A cut tail was never acknowledged.* A put or delete is answered after one fdatasync that covers
-  its whole record, and only the active volume (the highest) has bytes that were not synced: the
-  one before was synced when it was left. So after a crash every acknowledged record is whole; what
-  follows the last whole record of the active volume belongs to appends that no sync covered. Only
-  that is cut. (A read error while scanning the active volume is no licence to cut: it is raised.)
-  Of a disk that has been running every byte was synced: nothing is cut then, whatever it reads as.
-* *A deleted fragment does not come back.* Its tombstone was durable before the index forgot it and
-  before its blocks were punched, and the tombstone's volume is removed only after every dead
-  record's blocks were durably free and the index was durable past it. A replay that meets the
-  record meets the tombstone later in the same order.
-* *No other fragment vanishes.* A tombstone names a position and matches only the very record there;
-  positions are never used twice for records that were indexed.
+* *A truncated tail was never acknowledged.* A put or delete is acknowledged after an fdatasync that
+  covers its whole record. Only the active (highest) volume has unsynced bytes, because each volume
+  is synced before the next begins. So after a crash every acknowledged record is intact, and
+  anything after the active volume's last intact record was never synced. Only that is truncated. (A
+  read error in the active volume is raised and never causes truncation.) On a disk that has kept
+  running every byte was synced, so nothing is truncated, however it reads.
+* *A deleted fragment does not come back.* Its tombstone was durable before the index dropped it and
+  before its blocks were punched. The tombstone's volume is removed only after every dead record's
+  blocks are durably free and the index is durable past it. A replay that meets the record meets the
+  tombstone later.
+* *No other fragment vanishes.* A tombstone names a position and matches only the record there. The
+  positions of indexed records are never reused.
 
-A record with a whole header and a damaged payload is not indexed: the fragment is lost here, unless
-it was never acknowledged; to repair it is right in either case, to vouch for it in neither. It is
-punched, so that no later rebuild takes its header for the word of a synced volume. Other damage
-between records is skipped, counted and left on the disk; the dead part of it (a tombstone
-names its place: a hole half punched) is punched again.
+A record with an intact header and a damaged payload is not indexed. The fragment is either lost or
+was never acknowledged; repairing it is right in both cases, and serving it in neither. The record
+is punched, because a later rebuild would trust its header in a synced volume. Other damage between
+records is skipped, counted and left on the disk. If a tombstone names its position (a half-punched
+hole), it is punched again.
 
-That fragments are gone is noted in the index (`lost_ms`), in the same commit as the position behind
-them: the root leader sees it in the heartbeat and has them made anew.
+Lost fragments are recorded in the index (`lost_ms`) in the same commit as the log position after
+them. The root leader sees this in the heartbeat and rebuilds them.
 """
 
 from __future__ import annotations
@@ -41,23 +41,22 @@ _WINDOW_BYTES = 1 << 20
 
 
 class PositionLost(Corrupt):
-    """The index speaks of logs that are not there: rebuild it from nothing."""
+    """The index refers to log data that is missing, and must be rebuilt from scratch."""
 
 
 def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool = False) -> None:
-    """Replay the logs from the index's position to their end, cut the tail; commits as it goes.
+    """Replay the logs from the index's position, truncate a torn tail and commit the index.
 
-    `synced`: the disk has been running, so that all its logs hold was acknowledged: nothing is cut.
-
-    Raises PositionLost, OSError.
+    `synced` means that the disk kept running, so all records were acknowledged and nothing is
+    truncated. Raises PositionLost, OSError.
     """
     volume, offset = _start(log, index)
     rebuild = index.position is None
     torn = False
     damage: dict[tuple[int, int], int] = {}
     if rebuild:
-        # A hole that only the page cache knows hides a dead record, and nothing would note that
-        # its blocks are not durably free: its tombstone could go first.
+        # An unsynced hole hides a dead record, so nothing would record that its blocks are not
+        # durably free, and its tombstone could be removed first.
         for number in log.numbers():
             log.sync(number)
     for number in [n for n in log.numbers() if n >= volume]:
@@ -69,9 +68,9 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
         if number == log.active and not synced:
             torn = _end_active(log, index, last, damage)
     index.count_lost(len(damage))
-    if damage or (rebuild and torn):  # an index that was lost vouches for no tail
+    if damage or (rebuild and torn):  # without the old index, a torn tail may have been synced
         index.note_loss(now_ms)
-    log.sync()  # a record that only the page cache holds was adopted, too
+    log.sync()  # replay may have indexed records that are only in the page cache
     for number in [n for n in index.volumes if n not in log.numbers()]:
         index.drop_volume(number)
     _commit(index, log.active, log.end)
@@ -79,7 +78,7 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
 
 def _commit(index: FragmentIndex, volume: int, end: int) -> None:
     index.freeze(volume, end)
-    with contextlib.suppress(NoSpace):  # it stays in memory until deletions made room
+    with contextlib.suppress(NoSpace):  # it stays in memory until deletions free space
         index.commit()
 
 
@@ -92,7 +91,7 @@ def _start(log: VolumeLog, index: FragmentIndex) -> tuple[int, int]:
         return 0, 0
     volume, offset = index.position
     if volume not in numbers or log.size(volume) < offset:
-        raise PositionLost(f"volume {volume} is shorter than the index knows ({offset} bytes)")
+        raise PositionLost(f"volume {volume} is shorter than the index expects ({offset} bytes)")
     return volume, offset
 
 
@@ -106,14 +105,14 @@ def _replay_volume(
     verify: bool,
     now_ms: int,
 ) -> int:
-    """Replay one volume; give the end of its last whole record.
+    """Replay one volume and return the end of its last intact record.
 
-    In a rebuild, what is known to have been synced needs no `verify`: headers vouch for it. What is
-    not known to be is read from the disk itself: see `Disk` on failed syncs.
+    In a rebuild, data known to be synced needs no `verify`, because its headers suffice. Other data
+    is read past the page cache; see `engine` on failed syncs.
     """
     end = start
-    unsure = volume == log.active and verify
-    reader = _Reader(log, volume, tolerant=not unsure, stored=unsure)
+    maybe_unsynced = volume == log.active and verify
+    reader = _Reader(log, volume, tolerant=not maybe_unsynced, stored=maybe_unsynced)
     events = scan_volume(
         reader,
         disk_id=log.disk_id,
@@ -126,27 +125,27 @@ def _replay_volume(
         if isinstance(event, Gap):
             if event.damaged:
                 damage[volume, event.offset] = event.length
-            if event.headed and not reader.failed:  # what cannot be read is not destroyed
+            if event.headed and not reader.failed:  # never punch data that was unreadable
                 index.add_dead(volume, event.offset, event.length)
             continue
         _replay_record(index, volume, event, damage)
         end = event.offset + event.record.span
         if index.pending > PENDING_MAX:
             log.sync(volume)
-            if damage:  # a replay that goes on from here would not know
+            if damage:  # a replay that resumes here would not see the damage
                 index.note_loss(now_ms)
             _commit(index, volume, end)
     return end
 
 
 def _replay_record(
-    index: FragmentIndex, volume: int, found: Found, damage: dict[tuple[int, int], int]
+    index: FragmentIndex, volume: int, scanned: Found, damage: dict[tuple[int, int], int]
 ) -> None:
-    record = found.record
+    record = scanned.record
     if record.kind is RecordKind.FRAGMENT:
-        index.insert(record.segment, record.index, Entry.of(record, volume, found.offset))
+        index.insert(record.segment, record.index, Entry.of(record, volume, scanned.offset))
     elif record.kind is RecordKind.TOMBSTONE:
-        for dead in decode_tombstones(found.payload):
+        for dead in decode_tombstones(scanned.payload):
             entry = index.get(dead.segment, dead.index)
             if entry is not None and (entry.volume, entry.offset) == (dead.volume, dead.offset):
                 index.remove(dead.segment, dead.index)
@@ -160,11 +159,11 @@ def _end_active(
     end: int,
     damage: dict[tuple[int, int], int],
 ) -> bool:
-    """Cut what follows the last whole record; tell whether that held damage."""
+    """Truncate the active volume at `end`; return whether the tail held damage."""
     volume = log.active
     torn = [p for p in damage if p[0] == volume and p[1] >= end]
-    for place in torn:
-        del damage[place]
+    for location in torn:
+        del damage[location]
     # These offsets will be used again.
     index.drop_dead([p for p in index.dead if p[0] == volume and p[1] >= end])
     log.repair_end(end)
@@ -172,7 +171,7 @@ def _end_active(
 
 
 class _Reader:
-    """Reads one volume; `stored`: as the disk has it, a window at a time.
+    """Reads one volume; with `stored`, in large windows that bypass the page cache.
 
     With `tolerant` an unreadable block reads as 0xff: no record, no hole.
     """
@@ -206,7 +205,7 @@ class _Reader:
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-        return self._read(offset, length)  # once more before it counts
+        return self._read(offset, length)  # retry once
 
     def _cached(self, offset: int, length: int) -> bytes:
         return self._log.read(self._volume, offset, length)

@@ -1,11 +1,11 @@
-"""Whether another storage node may replace a fragment that lies here.
+"""Decides whether another storage node may overwrite a local fragment.
 
-A fragment is immutable, and what is stored was acknowledged. So another node's word that it is
-wrong is not enough: this node's own checksums must call it damaged, or the root leader must have
-asked that node to repair the segment (a deep scrub finds fragments whose own checksums are right
-and that are wrong together).
+Stored fragments are immutable and acknowledged, so another node's claim that one is wrong is not
+enough. Either the local checksums must show damage, or the root leader must have assigned the
+segment's repair to that node (a deep scrub finds fragments that have valid checksums but are
+inconsistent).
 
-A root leader of an older version does not tell whom it asks; then the other's word counts.
+A root leader of an older release does not report the assignment; the other node is then trusted.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ ASK_S = 5.0
 
 
 class Leader(Protocol):
-    """Calls to the root leader."""
+    """An RPC client for the root leader."""
 
     async def ask(self, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Ask it. Raises the error tree."""
+        """Call the root leader. Raises CfsError."""
         ...
 
 
 class Replacements:
-    """Judges what others want to replace."""
+    """Authorises other nodes' requests to overwrite local fragments."""
 
     def __init__(
         self, *, leader: Leader, cluster_map: Callable[[], ClusterMap], threads: Threads
@@ -40,17 +40,20 @@ class Replacements:
         self._cluster_map = cluster_map
         self._threads = threads
 
-    async def check(self, disk: Disk, segment: bytes, index: int, by: str) -> None:
-        """Raise Refused unless the storage node named `by` may replace this fragment now."""
+    async def check(self, disk: Disk, segment: bytes, index: int, requester: str) -> None:
+        """Raise Refused unless the storage node named `requester` may replace this fragment now."""
         entry, damage = await self._threads.run(disk.damage_of, segment, index)
         if entry is None or damage:
             return
-        known = self._cluster_map()
-        asked = root.GetMap(have_epoch=known.epoch, repairing=segment)
-        told = (await self._leader.ask("root.map", asked, timeout_s=ASK_S)).repairer
-        nodes = [n.node_id for n in known.nodes if n.role == Role.STORAGE and n.name == by]
-        if told != root.NOT_TOLD and told not in nodes:
+        cluster_map = self._cluster_map()
+        request = root.GetMap(have_epoch=cluster_map.epoch, repairing=segment)
+        repairer = (await self._leader.ask("root.map", request, timeout_s=ASK_S)).repairer
+        nodes = [
+            n.node_id for n in cluster_map.nodes if n.role == Role.STORAGE and n.name == requester
+        ]
+        if repairer != root.NOT_TOLD and repairer not in nodes:
             raise Refused(
-                f"fragment {segment.hex()}.{index} is sound on {disk.name}, and the root leader "
-                f"has not asked {by} to repair it: run cfs admin scrub --deep"
+                f"fragment {segment.hex()}.{index} is intact on {disk.name}, and the "
+                f"root leader has not asked {requester} to repair it: run cfs admin scrub "
+                "--deep"
             )

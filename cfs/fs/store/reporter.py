@@ -1,4 +1,4 @@
-"""Takes what scrub found to the root group, and keeps trying; bounded, newest first to go.
+"""Sends scrub findings to the root group with retries; a full queue drops the oldest.
 
 A finding that is lost in a crash is found again in the next pass: damage does not go away.
 """
@@ -24,15 +24,15 @@ RETRY_S = 1.0
 
 
 class Leader(Protocol):
-    """Calls to the root leader."""
+    """An RPC client for the root leader."""
 
     async def ask(self, method: str, request: Any, *, timeout_s: float) -> Any:
-        """Ask it. Raises the error tree."""
+        """Call the root leader. Raises CfsError."""
         ...
 
 
 class Reporter:
-    """The queue and the task that empties it."""
+    """A queue of scrub findings and the task that sends them."""
 
     def __init__(self, leader: Leader) -> None:
         self._leader = leader
@@ -40,7 +40,7 @@ class Reporter:
         self._wake = trio.Event()
 
     def add(self, findings: Iterable[Finding]) -> None:
-        """Report these soon; logs them now."""
+        """Log findings and queue them for the root leader."""
         for finding in findings:
             log = _LOG.warning if finding.repaired else _LOG.error
             log("scrub_finding", kind=finding.kind, what=finding.key, where=finding.where,
@@ -49,7 +49,7 @@ class Reporter:
         self._wake.set()
 
     async def run(self) -> None:
-        """Report until cancelled."""
+        """Send queued findings until cancelled."""
         while True:
             if not self._queue:
                 self._wake = trio.Event()

@@ -1,11 +1,10 @@
-"""Reading a volume log from a position on: what is there, record by record, damage or not.
+"""Scans a volume log record by record, skipping holes and damage.
 
-Decides where the next record begins when the bytes at hand are none: at the next multiple of the
-alignment whose header matches its checksum at that place. A place that reads as zeroes up to there
-was punched (or never written); anything else is damage.
+After invalid bytes, the scan resumes at the next aligned offset with a valid header for that
+position. A gap of zeroes was punched or never written; any other gap is damage.
 
-With `verify` payloads are read and checked too: for the part of a log that may not have been
-synced, where a header can be whole and its payload not.
+With `verify`, payloads are checked too. That is needed where the log may be unsynced, because a
+header can then be intact while its payload is not.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ Read = Callable[[int, int], bytes]
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A record; `payload` only of a tombstone."""
+    """A record found by the scan; `payload` is set only for tombstones."""
 
     offset: int
     record: Record
@@ -42,34 +41,34 @@ class Found(msgspec.Struct, frozen=True):
 
 
 class Gap(msgspec.Struct, frozen=True):
-    """Bytes that are no record. `damaged`: not all zeroes."""
+    """A byte range without a valid record; `damaged` if it is not all zeroes."""
 
     offset: int
     length: int
     damaged: bool
     headed: bool = False
-    """A fragment's whole header, and a payload that does not match it."""
+    """Whether the gap is a fragment with a valid header and a corrupt payload."""
 
 
 def scan_volume(
     read: Read, *, disk_id: bytes, volume: int, start: int, size: int, verify: bool
 ) -> Iterator[Found | Gap]:
-    """Yield what tiles `[start, size)`, in order; the last record's padding may be missing."""
+    """Yield the records and gaps of `[start, size)`; the last record may lack its padding."""
     offset = start
     while offset < size:
-        found = _record_at(read, disk_id, volume, offset, size)
-        if found is None:
+        record = _record_at(read, disk_id, volume, offset, size)
+        if record is None:
             gap = _gap_at(read, disk_id, volume, offset, size)
-        elif (payload := _payload(read, found, offset, verify=verify)) is None:
+        elif (payload := _payload(read, record, offset, verify=verify)) is None:
             gap = Gap(
                 offset,
-                min(found.span, size - offset),
+                min(record.span, size - offset),
                 damaged=True,
-                headed=found.kind is RecordKind.FRAGMENT,
+                headed=record.kind is RecordKind.FRAGMENT,
             )
         else:
-            yield Found(offset, found, payload)
-            offset += found.span
+            yield Found(offset, record, payload)
+            offset += record.span
             continue
         yield gap
         offset += gap.length
@@ -93,7 +92,7 @@ def _payload(read: Read, record: Record, offset: int, *, verify: bool) -> bytes 
 
 
 def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Gap:
-    """Find how far the bytes from `offset` on (no record) reach."""
+    """Return the gap that extends from `offset` to the next valid record."""
     damaged = False
     at = offset
     while at < size:
@@ -105,10 +104,13 @@ def _gap_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> 
             continue
         for inner in range(0, len(chunk), ALIGNMENT):
             if chunk[inner : inner + 4] == RECORD_MAGIC:
-                place = at + inner
-                if place > offset and _record_at(read, disk_id, volume, place, size) is not None:
+                candidate = at + inner
+                if (
+                    candidate > offset
+                    and _record_at(read, disk_id, volume, candidate, size) is not None
+                ):
                     damaged = damaged or chunk[:inner] != bytes(inner)
-                    return Gap(offset, place - offset, damaged)
+                    return Gap(offset, candidate - offset, damaged)
         damaged = True
         at += len(chunk)
     return Gap(offset, aligned(size) - offset, damaged)

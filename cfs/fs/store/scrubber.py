@@ -1,12 +1,13 @@
-"""The scrubber of a storage node: reads everything at rest, again and again, and mends.
+"""The scrubber of a storage node: periodically verifies and repairs all stored fragments.
 
-Decides when and how fast. A pass goes through all fragments in order; passes begin half of
-`period_days` apart, so that nothing lies unread for longer than that, and a pass takes no more of
-the disks than it must to be in time (`BYTES_PER_S_MIN` at least). Its position is kept in the index
-of the first disk, so a restart goes on; a rebuilt index begins a new pass.
+Scrubbing finds silent corruption while enough redundancy remains to repair it. A pass reads all
+fragments in order. Passes start every half `period_days`, so no fragment goes unread for longer
+than the period. A pass reads only as fast as it must to finish in time, but at least
+`BYTES_PER_S_MIN`. Its position is saved in the first disk's index, so it resumes after a restart;
+an index rebuild starts a new pass.
 
-What a read refused is looked at soon (`suspect`), without waiting for the pass. On demand the root
-leader moves a cursor of its own through `store.verify`.
+A fragment that failed a read is checked promptly (`suspect`). For an on-demand scrub, the root
+leader drives its own cursor through `store.verify`.
 """
 
 from __future__ import annotations
@@ -40,11 +41,13 @@ PERIOD_DAYS = 14.0
 BYTES_PER_S_MIN = 1 << 20
 STEP_BYTES = 4 << 20
 STEP_BYTES_MAX = 256 << 20
-"""Of one `store.verify`: a few seconds of a disk."""
+"""Maximum bytes read by one `store.verify` call: a few seconds of disk time."""
 PAGE = 128
 FRESH_S = 3600
-"""What was written since is left to the next pass: it was verified when it came, and reading it
-from the disk would take it out of memory."""
+"""Fragments younger than this are left to the next pass.
+
+They were verified on arrival, and reading them from disk would evict them from the cache.
+"""
 STRIPES_MAX = 64
 SUSPECTS_MAX = 1000
 IDLE_S = 60.0
@@ -53,16 +56,16 @@ _DAY_MS = 86_400_000
 
 
 class Note(msgspec.Struct, array_like=True, kw_only=True):
-    """What is kept over restarts."""
+    """The scrubber's progress and counters, saved across restarts."""
 
     began_ms: int = 0
-    """When the pass under way began; 0: none is."""
+    """When the current pass started, or 0 between passes."""
     segment: bytes = b""
     index: int = 0
     verified: int = 0
     passes: int = 0
     done_ms: int = 0
-    """When the last whole pass began: everything older was verified since."""
+    """When the last completed pass started; all older data has been verified since."""
     damaged: int = 0
     repaired: int = 0
 
@@ -72,7 +75,7 @@ _decode = msgspec.msgpack.Decoder(Note).decode
 
 
 class Scrubber:
-    """See the module."""
+    """Runs background scrub passes and serves on-demand scrub requests."""
 
     def __init__(
         self,
@@ -91,8 +94,8 @@ class Scrubber:
         self._clock = clock
         self._half_ms = max(1, int(period_days * _DAY_MS / 2))
         self._rate_max = bytes_per_s_max
-        self._note = Note()
-        self._mender = Mender(peers=peers, threads=threads, counted=self._count_mended)
+        self._progress = Note()
+        self._repairer = Mender(peers=peers, threads=threads, counted=self._count_repaired)
         self._prover = Prover(peers=peers, threads=threads)
         self._suspects: deque[tuple[bytes, int]] = deque(maxlen=SUSPECTS_MAX)
         self._wake = trio.Event()
@@ -104,19 +107,19 @@ class Scrubber:
         }
 
     def shown(self, stat: StoreStat) -> StoreStat:
-        """Add what the scrubber counts to a node's figures."""
-        note = self._note
+        """Return a node's statistics with the scrub counters added."""
+        progress = self._progress
         return msgspec.structs.replace(
             stat,
-            scrub_done_ms=note.done_ms,
-            scrub_bytes=note.verified,
-            scrub_passes=note.passes,
-            scrub_damaged=note.damaged,
-            scrub_repaired=note.repaired,
+            scrub_done_ms=progress.done_ms,
+            scrub_bytes=progress.verified,
+            scrub_passes=progress.passes,
+            scrub_damaged=progress.damaged,
+            scrub_repaired=progress.repaired,
         )
 
     def suspect(self, segment: bytes, index: int) -> None:
-        """Have a fragment that a read refused looked at soon."""
+        """Queue a fragment that failed a read for prompt verification and repair."""
         if (segment, index) not in self._suspects:
             self._suspects.append((segment, index))
             self._wake.set()
@@ -126,25 +129,25 @@ class Scrubber:
         self._load()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._reporter.run)
-            nursery.start_soon(self._mend_suspects)
+            nursery.start_soon(self._repair_suspects)
             await self._passes()
 
     async def verify(
         self, after: bytes, after_index: int, bytes_max: int, *, repair: bool, age_s: int = 0
     ) -> scrub.VerifyReply:
-        """Check fragments in order until so many bytes were read. Raises Unavailable.
+        """Verify fragments in order until `bytes_max` bytes are read. Raises Unavailable.
 
-        Younger ones than `age_s` are passed over.
+        Fragments younger than `age_s` are skipped.
         """
         done = fragments = 0
         findings: list[Finding] = []
         while True:
             page, ended = await self._page(after, after_index, age_s)
             for committer, segment, index in page:
-                found = await self._check(committer, segment, index, repair=repair)
+                result = await self._check(committer, segment, index, repair=repair)
                 fragments += 1
-                done += found[0]
-                findings += found[1]
+                done += result[0]
+                findings += result[1]
                 after, after_index = segment, index
                 if done >= bytes_max:
                     ended = False
@@ -173,33 +176,33 @@ class Scrubber:
     ) -> scrub.ProveReply:
         bytes_read = 0
         findings: list[Finding] = []
-        # another storage node may have it looked at, but not say what is right
+        # Another storage node may request a check, but not a repair.
         repair = request.repair and (context is None or context.peer.role != Role.STORAGE)
         for stripe in request.stripes[:STRIPES_MAX]:
             proof = await self._prover.prove(stripe, repair=repair)
             bytes_read += proof.bytes_read
             findings += proof.findings
-        for found in findings:
-            self._count(found)
+        for finding in findings:
+            self._count(finding)
         return scrub.ProveReply(bytes_read=bytes_read, findings=tuple(findings))
 
     async def _entries(
         self, _context: Context, request: scrub.ListEntries, _payload: Any
     ) -> scrub.ListEntriesReply:
         limit = max(1, min(request.limit, 1000))
-        found: dict[bytes, list[Chunk]] = {}
+        chunks: dict[bytes, list[Chunk]] = {}
         for committer in self._committers():
             index = committer.disk.index
             for segment, refs in await self._threads.run(index.entries, request.after, limit):
-                found.setdefault(segment, []).extend(
+                chunks.setdefault(segment, []).extend(
                     Chunk(chunk_id=r.chunk_id, at=r.at, stored=r.stored, raw=r.raw,
                           key_version=r.key_version)
                     for r in refs
                 )  # fmt: skip
-        chosen = sorted(found)[:limit]
+        chosen = sorted(chunks)[:limit]
         return scrub.ListEntriesReply(
-            segments=tuple(SegmentEntries(segment=s, chunks=tuple(found[s])) for s in chosen),
-            end=len(found) < limit,
+            segments=tuple(SegmentEntries(segment=s, chunks=tuple(chunks[s])) for s in chosen),
+            end=len(chunks) < limit,
         )
 
     def _forget(self, _context: Context, request: scrub.ForgetEntries, _payload: Any) -> Empty:
@@ -213,12 +216,12 @@ class Scrubber:
     async def _passes(self) -> None:
         while True:
             now_ms = self._now_ms()
-            if not self._note.began_ms:
-                due_ms = self._note.done_ms + self._half_ms - now_ms
+            if not self._progress.began_ms:
+                due_ms = self._progress.done_ms + self._half_ms - now_ms
                 if due_ms > 0:
                     await trio.sleep(min(due_ms / 1000, IDLE_S))
                     continue
-                self._note.began_ms = now_ms
+                self._progress.began_ms = now_ms
             try:
                 await self._step()
             except CfsError as error:
@@ -226,17 +229,19 @@ class Scrubber:
                 await trio.sleep(RETRY_S)
 
     async def _step(self) -> None:
-        note = self._note
+        progress = self._progress
         began = trio.current_time()
-        reply = await self.verify(note.segment, note.index, STEP_BYTES, repair=True, age_s=FRESH_S)
-        note.segment, note.index = reply.last, reply.last_index
-        note.verified += reply.bytes_read
+        reply = await self.verify(
+            progress.segment, progress.index, STEP_BYTES, repair=True, age_s=FRESH_S
+        )
+        progress.segment, progress.index = reply.last, reply.last_index
+        progress.verified += reply.bytes_read
         if reply.end:
-            _LOG.info("scrub_passed", verified=note.verified, damaged=note.damaged)
-            note.done_ms, note.began_ms = note.began_ms, 0
-            note.segment, note.index, note.verified = b"", 0, 0
-            note.passes += 1
-        self._keep()
+            _LOG.info("scrub_passed", verified=progress.verified, damaged=progress.damaged)
+            progress.done_ms, progress.began_ms = progress.began_ms, 0
+            progress.segment, progress.index, progress.verified = b"", 0, 0
+            progress.passes += 1
+        self._save()
         rate = self._rate()
         await trio.sleep(max(0.0, reply.bytes_read / rate - (trio.current_time() - began)))
 
@@ -245,15 +250,15 @@ class Scrubber:
         rate = max(BYTES_PER_S_MIN, stored / (self._half_ms / 1000))
         return min(rate, self._rate_max) if self._rate_max else rate
 
-    async def _mend_suspects(self) -> None:
+    async def _repair_suspects(self) -> None:
         while True:
             self._wake = trio.Event()
             while self._suspects:
                 segment, index = self._suspects[0]
                 try:
                     for committer in self._committers():
-                        found = await self._check(committer, segment, index, repair=True)
-                        self._reporter.add(found[1])
+                        result = await self._check(committer, segment, index, repair=True)
+                        self._reporter.add(result[1])
                 except CfsError as error:
                     _LOG.info("scrub_waits", error=str(error))
                     await trio.sleep(RETRY_S)
@@ -264,7 +269,7 @@ class Scrubber:
     async def _page(
         self, after: bytes, after_index: int, age_s: int
     ) -> tuple[list[tuple[Committer, bytes, int]], bool]:
-        """Give the next fragments over all disks; the flag says that none follow."""
+        """Return the next page of fragments across all disks, and whether it is the last."""
         rows: list[tuple[bytes, int, Committer]] = []
         before_ns = self._clock.time_ns() - age_s * 1_000_000_000
         cut: tuple[bytes, int] | None = None
@@ -285,26 +290,26 @@ class Scrubber:
         self, committer: Committer, segment: bytes, index: int, *, repair: bool
     ) -> tuple[int, list[Finding]]:
         disk = committer.disk
-        entry, said = await self._threads.run(disk.damage_of, segment, index)
+        entry, damage = await self._threads.run(disk.damage_of, segment, index)
         if entry is None:
             return 0, []
-        if not said:
+        if not damage:
             return entry.span, []
-        self._note.damaged += 1
-        found = await self._mender.mend(committer, segment, index, entry, said, repair=repair)
-        return entry.span, [found]
+        self._progress.damaged += 1
+        finding = await self._repairer.mend(committer, segment, index, entry, damage, repair=repair)
+        return entry.span, [finding]
 
-    # --- what is counted and kept
+    # --- counters and saved progress
 
-    def _count(self, found: Finding) -> None:
-        if found.kind == "fragment":
-            self._note.damaged += 1
-            self._note.repaired += found.repaired
-            self._keep()
+    def _count(self, finding: Finding) -> None:
+        if finding.kind == "fragment":
+            self._progress.damaged += 1
+            self._progress.repaired += finding.repaired
+            self._save()
 
-    def _count_mended(self) -> None:
-        self._note.repaired += 1
-        self._keep()
+    def _count_repaired(self) -> None:
+        self._progress.repaired += 1
+        self._save()
 
     def _first(self) -> Committer:
         committers = self._committers()
@@ -314,13 +319,13 @@ class Scrubber:
 
     def _load(self) -> None:
         try:
-            note = self._first().disk.index.scrub_note()
-            self._note = _decode(note) if note else Note()
+            progress = self._first().disk.index.scrub_note()
+            self._progress = _decode(progress) if progress else Note()
         except (CfsError, *UNREADABLE) as error:
             _LOG.info("scrub_begins_anew", error=str(error))
 
-    def _keep(self) -> None:
-        self._first().disk.index.note_scrub(_encode(self._note))
+    def _save(self) -> None:
+        self._first().disk.index.note_scrub(_encode(self._progress))
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000

@@ -1,13 +1,13 @@
-"""The storage node: answers every `store.*` method over all its disks.
+"""The storage node's RPC service: serves `store.*` over all its disks.
 
-Decides which disk takes a fragment (the one that has it; else a hash weighted by free space, so
-that disks fill evenly and work in parallel) and whether this node may take it at all (the placement
-group lists it, or repair brings it: a group's move copies before the map changes). A disk that
-fails is fenced or left out, named in the warnings, and the others go on.
+A fragment goes to the disk that already has it, or else to one chosen by a hash weighted by free
+space, so that disks fill evenly and work in parallel. The node accepts a fragment if it is in the
+placement group, or if the put is a repair (a move copies data before the map changes). A failed
+disk is fenced or left out and reported in the warnings, while the others keep serving.
 
-What needs no waiting is answered inline. A read of up to `INLINE_BYTES_MAX` is tried in the page
-cache first (RWF_NOWAIT): 64 KiB take 14 us there, 69 us through a thread; longer ones would hold up
-the loop.
+Requests that need no waiting are served inline. A read of up to `INLINE_BYTES_MAX` first tries the
+page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us through a thread. Longer reads would
+block the event loop.
 """
 
 from __future__ import annotations
@@ -60,15 +60,15 @@ from cfs.net.ports import Entropy, Threads, WallClock
 
 INLINE_BYTES_MAX = 256 << 10
 QUEUE_BYTES_MAX = 64 << 20
-"""Payloads in memory that wait for a disk; beyond it a put is told to come again."""
+"""Limit on payload bytes queued for the disks; further puts must retry."""
 LIST_LIMIT_MAX = 10_000
 LOOK_S = 5.0
-"""Between two looks whether a disk that was missing is there."""
+"""How often to check whether a missing disk has appeared."""
 _NS = 1_000_000_000
 
 
 class StorageService:
-    """See the module. Handlers answer Unavailable until `run` has opened the disks."""
+    """The storage node service. Handlers raise Unavailable until `run` opens the disks."""
 
     def __init__(
         self,
@@ -108,15 +108,15 @@ class StorageService:
         )
         self._committers: list[Committer] = []
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
-        """Hears of fragments that a read refused."""
-        self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _may_not
+        """A callback for fragments that failed verification on a read."""
+        self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
         """Raises Refused unless another node may replace a fragment: `replacing`."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Open the disks, serve until cancelled, close them.
+        """Open the disks, serve until cancelled, then close them.
 
-        A disk that is missing or another's is named, and waited for, while there are others. Raises
-        Refused when there is none that is this node's, Unavailable when none opens.
+        A missing or foreign disk is reported and polled while the others serve. Raises Refused if
+        no disk belongs to this node, and Unavailable if none can be opened.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -133,13 +133,13 @@ class StorageService:
                 await self._opener.close()
 
     def committers(self) -> list[Committer]:
-        """Give the disks that are open. Raises Unavailable when none is yet."""
+        """Return the committers of the open disks. Raises Unavailable if there are none."""
         if not self._committers:
             raise Unavailable("the disks are not open")
         return self._committers
 
     def stat(self) -> StoreStat:
-        """Give state and counters; a few system calls a disk, no waiting."""
+        """Return the node's statistics, at the cost of a few system calls per disk."""
         return stat_of(self._committers, self._opener.failed.values())
 
     # --- handlers ------------------------------------------------------------------------------
@@ -155,15 +155,15 @@ class StorageService:
             or not 0 < len(payload) <= PAYLOAD_BYTES_MAX
             or not 0 < request.segment_length < 1 << 32
         ):
-            raise Malformed("a fragment with impossible parameters")
+            raise Malformed("the fragment has invalid parameters")
         segment = SegmentId(request.segment)
-        by = "" if context is None or not request.replace else context.peer.name
-        if by and context is not None and context.peer.role != Role.STORAGE:
-            raise Refused("only a storage node replaces a fragment")
+        requester = "" if context is None or not request.replace else context.peer.name
+        if requester and context is not None and context.peer.role != Role.STORAGE:
+            raise Refused("only a storage node may replace a fragment")
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
         if sum(c.queued_bytes for c in self._committers) + len(payload) > QUEUE_BYTES_MAX:
-            raise Unavailable("too many puts wait for the disks: come again")
+            raise Unavailable("too many puts are queued for the disks: try again")
         committer = self._choose(request, aligned(record_length(len(payload))))
         put = Put(
             segment=segment,
@@ -177,7 +177,7 @@ class StorageService:
             payload=payload if isinstance(payload, bytes) else memoryview(payload),
             replace=request.replace,
         )
-        return self._stored(committer, put, request.epoch, by)
+        return self._stored(committer, put, request.epoch, requester)
 
     def _get(self, _context: Context, request: GetFragment, _payload: Buffer) -> Any:
         _check_segment(request.segment)
@@ -205,12 +205,12 @@ class StorageService:
     async def _delete(self, _context: Context, request: DeleteSegments, _payload: Buffer) -> Empty:
         for segment in request.segments:
             _check_segment(segment)
-        # What a fenced disk still has is garbage: listed, and deleted, if it ever comes back.
+        # Fragments left on a fenced disk are garbage, and are collected if it returns.
         usable = [c for c in self.committers() if not c.disk.fenced]
         deletes = [Delete(segments=request.segments) for _ in usable]
         async with trio.open_nursery() as nursery:
             for committer, delete in zip(usable, deletes, strict=True):
-                nursery.start_soon(_attempted, committer, delete)
+                nursery.start_soon(_try_delete, committer, delete)
         for delete in deletes:
             if delete.error is not None:
                 raise delete.error
@@ -230,7 +230,7 @@ class StorageService:
             )
             rows.update({(segment, index): entry for segment, index, entry in page})
         chosen = sorted(rows)[:limit]
-        # A disk that filled its page may have more; so may whatever was cut off here.
+        # More may follow if a disk filled its page or the merged list was truncated.
         return ListFragmentsReply(
             fragments=tuple(self._info(s, i, rows[s, i]) for s, i in chosen),
             end=len(rows) < limit,
@@ -251,7 +251,7 @@ class StorageService:
             return Empty()
         for ref in request.refs:
             if len(ref.chunk_id) != CHUNK_ID_BYTES or len(ref.segment) != SEGMENT_ID_BYTES:
-                raise Malformed("a dedupe entry with impossible ids")
+                raise Malformed("the dedupe entry has invalid ids")
             if not usable[ref.chunk_id[0] % len(usable)].checkpoint_due:  # best effort, bounded
                 usable[ref.chunk_id[0] % len(usable)].index.publish((ref,))
         return Empty()
@@ -259,7 +259,7 @@ class StorageService:
     # --- private -------------------------------------------------------------------------------
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
-        """Open the disks that can be, and begin to serve them."""
+        """Open all available disks and start their committers."""
         opened = [Committer(disk, self._threads) for disk in await self._opener.open()]
         self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
         for committer in opened:
@@ -267,22 +267,22 @@ class StorageService:
             nursery.start_soon(committer.run_checkpoints)
 
     def _has_served(self) -> bool:
-        """Tell whether the cluster has heard of this node's disks, as far as is known here."""
-        known = self._cluster_map()
-        node = None if known is None else known.node(self._node_id)
+        """Return whether the local cluster map shows that this node has served before."""
+        cluster_map = self._cluster_map()
+        node = None if cluster_map is None else cluster_map.node(self._node_id)
         return node is not None and node.state != NodeState.JOINING
 
-    async def _stored(self, committer: Committer, put: Put, epoch: int, by: str) -> Empty:
-        """Store a fragment; `by`: the other node that wants to replace what is here with it."""
-        if by:
-            await self.may_replace(committer.disk, put.segment, put.index, by)
-        if not put.repair or epoch:  # again: a seal may have come in between
+    async def _stored(self, committer: Committer, put: Put, epoch: int, requester: str) -> Empty:
+        """Store a fragment; `requester` names the node that asks to overwrite the existing one."""
+        if requester:
+            await self.may_replace(committer.disk, put.segment, put.index, requester)
+        if not put.repair or epoch:  # check again: a move may have fenced the group
             self._check_placement(put.segment, epoch)
         await committer.carry_out(put)
         return Empty()
 
     def _check_placement(self, segment: SegmentId, epoch: int) -> None:
-        """Raise StaleEpoch unless the writer's list of the group and this node's are the same."""
+        """Raise StaleEpoch unless this node and the writer agree on the placement group."""
         cluster_map = self._cluster_map()
         if cluster_map is None:
             raise Unavailable("this node has no cluster map yet")
@@ -299,7 +299,7 @@ class StorageService:
         )
 
     def _choose(self, request: PutFragment, span: int) -> Committer:
-        """Choose the disk that has the fragment, else one with room. Raises NoSpace."""
+        """Choose the disk that has the fragment, else one with free space. Raises NoSpace."""
         best: Committer | None = None
         best_score = math.inf
         for committer in self.committers():
@@ -309,34 +309,34 @@ class StorageService:
             if disk.find(request.segment, request.index) is not None:
                 return committer
             try:
-                room = disk.room()[1] - committer.queued_bytes - span
+                free = disk.room()[1] - committer.queued_bytes - span
             except OSError:
                 continue
             if request.repair:
-                room += disk.reserve_bytes // 2
-            if room < 0:
+                free += disk.reserve_bytes // 2
+            if free < 0:
                 continue
             digest = blake2b(request.segment + disk.disk_id, digest_size=8).digest()
             chance = (int.from_bytes(digest, "big") + 1) / (1 << 64)
-            score = -math.log(chance) / (room + 1)
+            score = -math.log(chance) / (free + 1)
             if best is None or score < best_score:
                 best, best_score = committer, score
         if best is None:
             if not any(c.disk.usable for c in self._committers):
                 raise Unavailable("every disk of this node failed")
-            raise NoSpace("no disk of this node has room above its reserve")
+            raise NoSpace("no disk of this node has free space above its reserve")
         return best
 
     def _locate(self, request: GetFragment) -> tuple[Disk, int, Entry]:
         damaged: IndexDamaged | None = None
         for committer in self.committers():
             try:
-                found = committer.disk.find(request.segment, request.index)
+                located = committer.disk.find(request.segment, request.index)
             except IndexDamaged as error:
                 damaged = error
                 continue
-            if found is not None:
-                return committer.disk, *found
+            if located is not None:
+                return committer.disk, *located
         raise damaged or NotFound(
             f"fragment {request.segment.hex()}.{request.index} is not on node {self._node_id}"
         )
@@ -353,11 +353,11 @@ class StorageService:
         )
 
 
-async def _may_not(_disk: Disk, segment: bytes, index: int, _by: str) -> None:
-    raise Refused(f"fragment {segment.hex()}.{index}: this node cannot tell who may replace it")
+async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:
+    raise Refused(f"fragment {segment.hex()}.{index}: this node cannot authorise replacing it")
 
 
-async def _attempted(committer: Committer, delete: Delete) -> None:
+async def _try_delete(committer: Committer, delete: Delete) -> None:
     try:
         await committer.carry_out(delete)
     except CfsError as error:

@@ -1,14 +1,14 @@
-"""A storage node's part in moves: it lists, fetches, seals and drops fragments of whole groups.
+"""A storage node's part in placement group moves: list, fetch, fence and drop.
 
-Order of a move, as seen from here (the root leader drives it, `cfs.fs.root.placement.mover`):
+The root leader drives a move (`cfs.fs.root.placement.mover`) in this order:
 
-    target   fetch     get from whoever has it, or rebuild -> store -> read back -> digest
-    members  seal      the map that names the target is on disk here; older writes are done
-    target   fetch     what the source took meanwhile; every fragment is read back again
-    source   drop      only what a digest of the target's bytes proves, and only when no member
+    target   fetch     copy from a holder, or reconstruct -> store -> read back -> digest
+    members  seal      fence: the map that names the target is durable, older writes are done
+    target   fetch     copy the source's newer fragments; read every fragment back again
+    source   drop      only fragments that match the target's digest, and only as a non-member
 
-Invariants: nothing is dropped here that this node's own map gives to it; nothing is dropped whose
-stored checksums differ from what another node read back from its disk.
+Invariants: a node never drops a fragment that its own map assigns to it, nor one whose stored
+checksums differ from those that another node read back from its disk.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ from cfs.net.tasks import open_tasks
 
 PAGE_ROWS = 2000
 PAGE_LOOKED_AT = 50_000
-"""Index entries one page looks at on each disk: 0.2 s."""
+"""Index entries scanned per disk for one page of results: 0.2 s."""
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
-"""Whole fragments (at most 4 MiB) in memory at the same time, times those of a rebuild."""
+"""Concurrent fetches; each holds a fragment (up to 4 MiB), or several to rebuild one."""
 GET_S = 10.0
 DIGEST_BYTES = 16
 _HOP_BYTES = 256 << 10
@@ -85,7 +85,7 @@ class Transfers:
         self.handlers: Mapping[str, Handler] = {
             "store.held": self._held,
             "store.fetch": self._fetch,
-            "store.seal": self._seal,
+            "store.seal": self._fence,
             "store.drop": self._drop,
         }
         self._node_id = node_id
@@ -100,7 +100,7 @@ class Transfers:
 
     async def _held(self, _context: Context, request: ListHeld, _payload: Buffer) -> ListHeldReply:
         if request.group_count < 1 or (request.after and len(request.after) != SEGMENT_ID_BYTES):
-            raise Malformed("an impossible list of placement groups")
+            raise Malformed("the list of placement groups is invalid")
         rows: dict[_Key, Held] = {}
         stops: list[_Key] = []
         for committer in self._committers():
@@ -108,11 +108,11 @@ class Transfers:
             if stop is not None:
                 stops.append(stop)
             for row in page:
-                known = rows.get((row.segment, row.index))
-                if known is None or not known.sound:
+                existing = rows.get((row.segment, row.index))
+                if existing is None or not existing.sound:
                     rows[row.segment, row.index] = row
         chosen = sorted(rows)
-        if stops:  # beyond where the slowest disk stopped another page begins
+        if stops:  # the next page starts where the slowest disk stopped
             chosen = [key for key in chosen if key <= min(stops)]
         after, after_index = min(stops) if stops else (b"", 0)
         return ListHeldReply(
@@ -135,7 +135,7 @@ class Transfers:
         async def fetch(slot: int, wanted: Fetch) -> None:
             async with limiter:
                 try:
-                    done[slot] = await self._have(wanted)
+                    done[slot] = await self._ensure_stored(wanted)
                 except (NotFound, Corrupt) as error:
                     done[slot] = Fetched(error=str(error), lost=True)
                 except CfsError as error:
@@ -146,7 +146,7 @@ class Transfers:
                 nursery.start_soon(fetch, slot, wanted)
         return FetchReply(fragments=tuple(done))
 
-    async def _have(self, wanted: Fetch) -> Fetched:
+    async def _ensure_stored(self, wanted: Fetch) -> Fetched:
         digest = await self._read_back(wanted)
         if digest:
             return Fetched(digest=digest)
@@ -168,15 +168,15 @@ class Transfers:
         return Fetched(digest=digest, copied=len(payload))
 
     async def _read_back(self, wanted: Fetch) -> bytes:
-        """Read a fragment from the disk, past its cache; empty when it is not here and sound."""
+        """Verify a fragment on disk and return its digest; empty if missing or damaged."""
         for committer in self._committers():
             disk = committer.disk
             if not disk.usable:
                 continue
             if disk.find(wanted.segment, wanted.index) is None:
                 continue
-            entry, said = await self._threads.run(disk.damage_of, wanted.segment, wanted.index)
-            if entry is not None and not said:
+            entry, damage = await self._threads.run(disk.damage_of, wanted.segment, wanted.index)
+            if entry is not None and not damage:
                 return digest_of(entry)
         return b""
 
@@ -186,9 +186,9 @@ class Transfers:
         failed: list[CfsError] = []
         for node, index in wanted.holders:
             if profile.data == 1 or index == wanted.index:
-                got = await self._get(node, wanted, index, failed)
-                if got is not None:
-                    return got
+                payload = await self._get(node, wanted, index, failed)
+                if payload is not None:
+                    return payload
         columns: dict[int, Buffer] = {}
         if profile.data > 1:
             columns = await self._columns(wanted, profile.data, failed)
@@ -199,7 +199,7 @@ class Transfers:
                 return await self._threads.run(rebuild, wanted.index, columns, profile)
         for error in failed:
             if not isinstance(error, NotFound | Corrupt):
-                raise Unavailable(f"{_name(wanted)} cannot be had now: {error}")
+                raise Unavailable(f"{_name(wanted)} cannot be fetched now: {error}")
         raise NotFound(
             f"{_name(wanted)} cannot be rebuilt: {len(columns)} good fragments of the "
             f"{profile.data} needed are left"
@@ -212,9 +212,9 @@ class Transfers:
             if len(columns) == need:
                 break
             if index != wanted.index and index not in columns:
-                got = await self._get(node, wanted, index, failed)
-                if got is not None:
-                    columns[index] = got
+                payload = await self._get(node, wanted, index, failed)
+                if payload is not None:
+                    columns[index] = payload
         return columns
 
     async def _get(
@@ -224,7 +224,7 @@ class Transfers:
         length = erasure.fragment_length(wanted.segment_length, Profile(wanted.data, wanted.parity))
         try:
             if node == self._node_id:
-                payload = await self._own(wanted.segment, index)
+                payload = await self._read_local(wanted.segment, index)
             else:
                 request = GetFragment(segment=wanted.segment, index=index)
                 _, payload = await self._calls.call(node, "store.get", request, timeout_s=GET_S)
@@ -236,21 +236,21 @@ class Transfers:
             return None
         return payload
 
-    async def _own(self, segment: bytes, index: int) -> Buffer:
+    async def _read_local(self, segment: bytes, index: int) -> Buffer:
         for committer in self._committers():
-            found = committer.disk.find(segment, index)
-            if found is not None:
-                length = found[1].payload_length
+            located = committer.disk.find(segment, index)
+            if located is not None:
+                length = located[1].payload_length
                 _, payload = await self._threads.run(committer.disk.read, segment, index, 0, length)
                 return payload
         raise NotFound(f"fragment {segment.hex()}.{index} is not here")
 
-    # --- sealing and dropping
+    # --- fencing and dropping
 
-    async def _seal(self, _context: Context, request: SealAt, _payload: Buffer) -> Empty:
+    async def _fence(self, _context: Context, request: SealAt, _payload: Buffer) -> Empty:
         await self._hold_epoch(request.epoch)
         for committer in self._committers():
-            try:  # whatever was admitted before is in front of this in the queue
+            try:  # a barrier: all puts admitted earlier are ahead in the queue
                 await committer.carry_out(Delete(segments=()))
             except CfsError:
                 if committer.disk.usable:
@@ -259,14 +259,14 @@ class Transfers:
 
     async def _drop(self, _context: Context, request: DropFragments, _payload: Buffer) -> DropReply:
         for proof in request.proofs:
-            self._check_foreign(proof.segment)
+            self._check_not_member(proof.segment)
         dropped = kept = 0
         for committer in self._committers():
             disk = committer.disk
             if not disk.usable:
                 continue
             held = [p for p in request.proofs if disk.find(p.segment, p.index) is not None]
-            same = [p for p in held if _is_proven(disk, p)]
+            same = [p for p in held if _matches_digest(disk, p)]
             kept += len(held) - len(same)
             if same:
                 await committer.carry_out(
@@ -275,15 +275,15 @@ class Transfers:
                 dropped += len(same)
         return DropReply(dropped=dropped, kept=kept)
 
-    def _check_foreign(self, segment: bytes) -> None:
+    def _check_not_member(self, segment: bytes) -> None:
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
-        known = self._cluster_map()
-        if known is None or not known.placement:
+        cluster_map = self._cluster_map()
+        if cluster_map is None or not cluster_map.placement:
             raise Unavailable("this node has no cluster map yet")
-        group = placement_group_of(SegmentId(segment), len(known.placement))
-        incoming = any(m.group == group and m.target == self._node_id for m in known.moves)
-        if incoming or self._node_id in known.placement[group]:
+        group = placement_group_of(SegmentId(segment), len(cluster_map.placement))
+        incoming = any(m.group == group and m.target == self._node_id for m in cluster_map.moves)
+        if incoming or self._node_id in cluster_map.placement[group]:
             raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
 
 
@@ -295,7 +295,7 @@ def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
     entries: Iterator[tuple[bytes, int, Entry]] = disk.index.after(
         request.after, request.after_index
     )
-    for looked_at, (segment, index, entry) in enumerate(entries, start=1):
+    for scanned, (segment, index, entry) in enumerate(entries, start=1):
         if placement_group_of(SegmentId(segment), request.group_count) in groups:
             rows.append(
                 Held(
@@ -311,20 +311,20 @@ def page_of(disk: Disk, request: ListHeld) -> tuple[list[Held], _Key | None]:
                     sound=sound,
                 )
             )
-        if len(rows) >= PAGE_ROWS or looked_at >= PAGE_LOOKED_AT:
+        if len(rows) >= PAGE_ROWS or scanned >= PAGE_LOOKED_AT:
             return rows, (segment, index)
     return rows, None
 
 
 def digest_of(entry: Entry) -> bytes:
-    """Give what is the same for the same bytes in the same form."""
+    """Return a digest of a fragment's block checksums and coding parameters."""
     form = f"{entry.data} {entry.parity} {entry.segment_length} {entry.payload_length} "
     return blake2b(form.encode() + entry.block_crcs, digest_size=DIGEST_BYTES).digest()
 
 
-def _is_proven(disk: Disk, proof: Proof) -> bool:
-    found = disk.find(proof.segment, proof.index)
-    return found is not None and digest_of(found[1]) == proof.digest
+def _matches_digest(disk: Disk, proof: Proof) -> bool:
+    located = disk.find(proof.segment, proof.index)
+    return located is not None and digest_of(located[1]) == proof.digest
 
 
 def _name(wanted: Fetch) -> str:

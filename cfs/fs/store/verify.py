@@ -1,7 +1,6 @@
-"""Whether a fragment's record is on the disk as the index says: header, checksums, every block.
+"""Verifies a fragment's header and blocks on disk against its index entry.
 
-Reads past the page cache, so that what the disk holds is judged and not what memory remembers.
-Blocks; says what is wrong in words, changes nothing.
+Reads bypass the page cache, so the disk itself is checked. All functions block and change nothing.
 """
 
 from __future__ import annotations
@@ -17,21 +16,21 @@ from cfs.fs.store.volume import VolumeLog
 def damage_of(
     index: FragmentIndex, log: VolumeLog, disk_id: bytes, segment: bytes, number: int
 ) -> tuple[Entry | None, str]:
-    """Find fragment `number` of a segment and say what is wrong with it.
+    """Return the entry of a segment's fragment and a description of its damage, or "".
 
-    No entry: it is not here any more. Raises IndexDamaged.
+    The entry is None if the fragment is no longer stored. Raises IndexDamaged.
     """
     seen: Entry | None = None
     while True:
         entry = index.get(segment, number)
-        said = "" if entry is None else _damage_at(log, disk_id, segment, number, entry)
-        if not said or entry == seen:  # read twice, wrong twice
-            return entry, said
+        damage = "" if entry is None else _damage_at(log, disk_id, segment, number, entry)
+        if not damage or entry == seen:  # read twice, wrong twice
+            return entry, damage
         seen = entry
 
 
 def is_intact(log: VolumeLog, entry: Entry) -> bool:
-    """Tell whether a fragment's bytes match their checksums, wherever they are read from."""
+    """Return whether a fragment's payload matches its checksums; may read from the cache."""
     try:
         data = log.read(entry.volume, entry.payload_at, entry.payload_length)
     except (NotFound, OSError):
@@ -40,7 +39,7 @@ def is_intact(log: VolumeLog, entry: Entry) -> bool:
 
 
 def _damage_at(log: VolumeLog, disk_id: bytes, segment: bytes, index: int, entry: Entry) -> str:
-    """Say what is wrong with the record of a fragment; empty when nothing is."""
+    """Describe the damage in a fragment's record, or return "" if it is intact."""
     try:
         log.forget(entry.volume, entry.offset, entry.span)
         data = memoryview(log.read(entry.volume, entry.offset, entry.length))

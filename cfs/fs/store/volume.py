@@ -37,12 +37,14 @@ from cfs.fs.disk.port import Directory, File
 
 VOLUME_BYTES_MAX = 1 << 30
 OPEN_FILES_MAX = 256
-"""Under the usual limit of 1,024 descriptors with three disks in a process."""
+"""Open volumes per disk; three disks stay below the usual 1,024 descriptors."""
 
 CACHE_BYTES = 128 << 20
-"""Newest bytes of a disk left in the page cache. Where memory is new to the machine (a virtual one
-whose host takes free pages back) filling it costs 2,300 us/MiB against 220 for pages used before:
-writes ran at 355 and at 1,616 MiB/s."""
+"""How many recently written bytes per disk stay in the page cache.
+
+In a virtual machine whose host reclaims free pages, filling new memory costs 2,300 us/MiB against
+220 for reused pages: writes ran at 355 and at 1,616 MiB/s.
+"""
 
 _RUN_BYTES = 4 << 20
 _Forget = Callable[[int, int], None]
@@ -54,7 +56,7 @@ _READ_ATTEMPTS = 4
 
 
 class _Run:
-    """Bytes of a volume that the page cache was left with."""
+    """A written range of a volume that is still in the page cache."""
 
     __slots__ = ("length", "offset", "volume")
 
@@ -65,7 +67,7 @@ class _Run:
 
 
 class VolumeLog:
-    """The volumes in `directory`; made by the owner of the disk `disk_id`."""
+    """The volume files of the disk `disk_id` in `directory`."""
 
     def __init__(
         self, directory: Directory, disk_id: bytes, *, volume_bytes_max: int = VOLUME_BYTES_MAX
@@ -80,20 +82,20 @@ class VolumeLog:
         self._changes = 0
         self._cached: deque[_Run] = deque()
         self._cached_bytes = 0
-        found = (_NAME.fullmatch(name) for name in directory.names())
-        self._numbers = {int(match[1]) for match in found if match}
+        matches = (_NAME.fullmatch(name) for name in directory.names())
+        self._numbers = {int(match[1]) for match in matches if match}
         if not self._numbers:
             self._create(1)
         self.active = max(self._numbers)
         self.end = self.size(self.active)
-        """Where the next record goes; recovery sets it when it cut the tail."""
+        """The offset of the next record; recovery sets it after truncating the tail."""
 
     def numbers(self) -> list[int]:
         """List the volumes."""
         return sorted(self._numbers)
 
     def append(self, records: Sequence[tuple[Record, bytes | memoryview]]) -> list[tuple[int, int]]:
-        """Append records side by side; give volume and offset of each. Not durable yet.
+        """Append records without syncing; return the volume and offset of each.
 
         On OSError nothing of them is left, or the log is `broken`.
         """
@@ -102,10 +104,10 @@ class VolumeLog:
         if self.end and self.end + total > self._volume_bytes_max:
             self._roll()
         offset = self.end
-        places = []
+        locations = []
         parts: list[bytes | memoryview] = []
         for record, payload in records:
-            places.append((self.active, offset))
+            locations.append((self.active, offset))
             parts.append(encode_header(record, place_of(self.disk_id, self.active, offset)))
             if record.payload_length:
                 parts.append(payload)
@@ -120,12 +122,12 @@ class VolumeLog:
         if began != self.end:
             self.broken = True
             raise OSError(errno.EIO, f"volume {self.active} ends at {began}, not {self.end}")
-        self._remember(self.end, offset - self.end)
+        self._track_cached(self.end, offset - self.end)
         self.end = offset
-        return places
+        return locations
 
     def cut(self, end: int | None = None) -> None:
-        """Cut the active volume at `end` (by default: off what a failed append left)."""
+        """Truncate the active volume at `end`; by default, undo a failed append."""
         end = self.end if end is None else end
         try:
             self._file(self.active).truncate(end)
@@ -143,26 +145,26 @@ class VolumeLog:
         self.end = end
 
     def sync(self, volume: int | None = None) -> None:
-        """Make what was appended to (or punched in) a volume durable; by default the active one."""
+        """Sync a volume's appends and holes; by default those of the active volume."""
         self._file(self.active if volume is None else volume).sync()
 
     def release(self) -> None:
-        """Let the page cache give up all but the newest `CACHE_BYTES` of what was synced."""
+        """Drop all but the newest `CACHE_BYTES` of synced data from the page cache."""
         while self._cached_bytes > CACHE_BYTES:
             run = self._cached.popleft()
             self._cached_bytes -= run.length
             file = self._files.get(run.volume)
             forget: _Forget | None = getattr(file, "forget", None)
             if forget is not None:
-                with contextlib.suppress(OSError):  # the kernel may keep what it likes
+                with contextlib.suppress(OSError):  # only advisory
                     forget(run.offset, run.length)
 
     def read_stored(self, volume: int, offset: int, length: int) -> bytes:
-        """Read what the disk holds, whatever the page cache says. Raises as `read`."""
+        """Read a range of a volume like `read`, but bypass the page cache."""
         return self._file(volume).read_stored(offset, length)
 
     def read(self, volume: int, offset: int, length: int) -> bytes:
-        """Read; short past the end. Raises NotFound when the volume is gone, OSError."""
+        """Read a range of a volume; short at its end. Raises NotFound or OSError."""
         for _ in range(_READ_ATTEMPTS):
             try:
                 return self._file(volume).pread(offset, length)
@@ -172,14 +174,14 @@ class VolumeLog:
         raise OSError(errno.EBADF, f"volume {volume} was closed {_READ_ATTEMPTS} times in a read")
 
     def forget(self, volume: int, offset: int, length: int) -> None:
-        """Have the page cache give up a range, so that the next read is the disk's."""
+        """Drop a range from the page cache, so that the next read comes from disk."""
         forget: _Forget | None = getattr(self._file(volume), "forget", None)
         if forget is not None:
             with contextlib.suppress(OSError):
                 forget(offset, length)
 
     def read_now(self, volume: int, offset: int, length: int) -> bytes | bytearray | None:
-        """Read what is in memory already and can be had without waiting; else None."""
+        """Read a range from the page cache without blocking; None if it is not cached."""
         file = self._files.get(volume)
         pread_now: _ReadNow | None = getattr(file, "pread_now", None)
         return None if pread_now is None else pread_now(offset, length)
@@ -191,7 +193,7 @@ class VolumeLog:
         self._allocated.pop(volume, None)
 
     def remove(self, volume: int) -> None:
-        """Remove a volume without live records. The name's end is durable after `sync_names`."""
+        """Remove a volume without live records; durable after `sync_names`."""
         assert volume != self.active
         self._directory.remove(_name(volume))
         self._numbers.discard(volume)
@@ -202,27 +204,27 @@ class VolumeLog:
             file.close()
 
     def sync_names(self) -> None:
-        """Make removals durable."""
+        """Make volume removals durable."""
         self._directory.sync()
 
     def size(self, volume: int) -> int:
-        """Give a volume's size in bytes, holes included."""
+        """Return a volume's size in bytes, including holes."""
         return self._file(volume).size()
 
     def allocated(self) -> int:
-        """Give the bytes of blocks that all volumes occupy."""
+        """Return the bytes of disk space that all volumes occupy."""
         total = 0
         for number in self.numbers():
             try:
-                known = self._allocated.get(number)
-                if known is None or number == self.active:
+                size = self._allocated.get(number)
+                if size is None or number == self.active:
                     changes = self._changes
-                    known = self._file(number).allocated()
-                    if changes == self._changes:  # else a hole may be newer than the answer
-                        self._allocated[number] = known
+                    size = self._file(number).allocated()
+                    if changes == self._changes:  # else a concurrent punch made it stale
+                        self._allocated[number] = size
             except (OSError, NotFound):
                 continue
-            total += known
+            total += size
         return total
 
     def close(self) -> None:
@@ -233,7 +235,7 @@ class VolumeLog:
         for file in files:
             file.close()
 
-    def _remember(self, offset: int, length: int) -> None:
+    def _track_cached(self, offset: int, length: int) -> None:
         self._cached_bytes += length
         last = self._cached[-1] if self._cached else None
         if last is not None and last.volume == self.active and last.length < _RUN_BYTES:
@@ -252,7 +254,7 @@ class VolumeLog:
         file = self._directory.open(_name(number), create=True)
         self._directory.sync()
         self._numbers.add(number)
-        self._keep(number, file)
+        self._cache_file(number, file)
 
     def _file(self, volume: int) -> File:
         file = self._files.get(volume)
@@ -264,18 +266,18 @@ class VolumeLog:
             file = self._directory.open(_name(volume))
         except FileNotFoundError:
             raise NotFound(f"volume {volume} is not on this disk") from None
-        return self._keep(volume, file)
+        return self._cache_file(volume, file)
 
-    def _keep(self, volume: int, file: File) -> File:
+    def _cache_file(self, volume: int, file: File) -> File:
         with self._lock:
-            known = self._files.setdefault(volume, file)
-            closing = [file] if known is not file else []
+            cached = self._files.setdefault(volume, file)
+            closing = [file] if cached is not file else []
             while len(self._files) > OPEN_FILES_MAX:
                 oldest = next(n for n in self._files if n not in (volume, max(self._numbers)))
                 closing.append(self._files.pop(oldest))
         for other in closing:
             other.close()
-        return known
+        return cached
 
 
 def _name(number: int) -> str:

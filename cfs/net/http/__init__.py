@@ -1,15 +1,16 @@
-"""HTTP/1.1 on trio: one small service for metrics, health, S3 and whatever else is asked by HTTP.
+"""A small HTTP/1.1 server on trio, used for metrics, health checks and S3.
 
-    async def answer(request: Request) -> Response:
-        return Response(body=b"all is well")
+    async def handle(request: Request) -> Response:
+        return Response(body=b"ok")
 
-    service = Service(answer, name="health")
+    service = Service(handle, name="health")
     await nursery.start(service.run, "127.0.0.1", 9100)
 
-message     what is asked and what is answered
-head        the lines before a body: read by h11, written here
-stream      bytes of a socket, with or without TLS, and how slow a peer may be
-body        what follows a head: straight into the reader's buffer
-connection  one peer: its requests in turn
-service     listens, bounds what is open, ends without cutting answers off
+message     request and response types
+head        parses request headers with h11 and writes response headers
+stream      socket I/O, with or without TLS, and timeouts for slow peers
+body        reads request bodies directly into the caller's buffer
+connection  serves the requests of one connection in order
+proxies     finds the client address behind load balancers
+service     listens, limits connections and shuts down gracefully
 """

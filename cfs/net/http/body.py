@@ -1,8 +1,8 @@
-"""What follows a head: straight into the reader's buffer.
+"""Reads HTTP request bodies directly into the caller's buffer.
 
-What came with the head is handed out first. A body in chunks (RFC 9112, 7.1) is read by the line
-only where its lines are; its trailers are read and dropped. Who expects `100 Continue` gets it when
-the body is first read: what is refused by its head alone is never sent.
+Bytes that arrived with the headers are returned first. In a chunked body (RFC 9112, 7.1) only the
+framing is read line by line, and trailers are discarded. `100 Continue` is sent on the first read,
+so a client never uploads the body of a request that is refused on its headers alone.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from cfs.net.http.stream import Gone, Stream
 
 LINE_BYTES_MAX = 4096
 TRAILERS_MAX = 32
-AHEAD_BYTES = 512
-"""Read at once where a line is wanted; what is behind it is copied once more."""
+READ_AHEAD_BYTES = 512
+"""Read-ahead when reading a line; bytes after the line cost one extra copy."""
 _SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})[ \t]*(?:;[^\r\n]*)?\r\n")
 
 
 class StreamBody:
-    """The body of one request; `early`: bytes that came already, its own and later ones."""
+    """The body of one request. `buffered` holds buffered bytes of this and later requests."""
 
-    def __init__(self, head: Head, stream: Stream, early: bytearray) -> None:
+    def __init__(self, head: Head, stream: Stream, buffered: bytearray) -> None:
         self.length = None if head.chunked else head.length
         self.expected = head.expects
         """The peer waits for `100 Continue`."""
@@ -31,11 +31,11 @@ class StreamBody:
         self._chunked = head.chunked
         self._first = True
         self._stream = stream
-        self._early = early
+        self._buffered = buffered
 
     @property
     def done(self) -> bool:
-        """All was read."""
+        """Whether the entire body has been read."""
         return not self._left and not self._chunked
 
     async def receive_into(self, buffer: memoryview) -> int:
@@ -43,43 +43,45 @@ class StreamBody:
         try:
             return await self._receive(buffer)
         except Gone as error:
-            raise _broken(error) from None
+            raise _to_bad_request(error) from None
 
-    async def line(self, most: int) -> bytes:
+    async def line(self, limit: int) -> bytes:
         """See `Body.line`."""
         if self._chunked:
-            return await self._slow_line(most)
-        most = min(most, self._left)
+            return await self._slow_line(limit)
+        limit = min(limit, self._left)
         try:
             await self._begin()
-            while (end := self._early.find(b"\n", 0, most) + 1) == 0 and len(self._early) < most:
-                await self._more(AHEAD_BYTES)
+            while (end := self._buffered.find(b"\n", 0, limit) + 1) == 0 and len(
+                self._buffered
+            ) < limit:
+                await self._read_ahead(READ_AHEAD_BYTES)
         except Gone as error:
-            raise _broken(error) from None
-        end = end or most
-        line = bytes(self._early[:end])
-        del self._early[:end]
+            raise _to_bad_request(error) from None
+        end = end or limit
+        line = bytes(self._buffered[:end])
+        del self._buffered[:end]
         self._left -= end
         return line
 
-    async def _slow_line(self, most: int) -> bytes:
+    async def _slow_line(self, limit: int) -> bytes:
         """Read byte by byte: chunks may end within the line."""
         line, byte = bytearray(), memoryview(bytearray(1))
-        while len(line) < most and not line.endswith(b"\n") and await self.receive_into(byte):
+        while len(line) < limit and not line.endswith(b"\n") and await self.receive_into(byte):
             line += byte
         return bytes(line)
 
-    async def read(self, most: int) -> bytes:
+    async def read(self, limit: int) -> bytes:
         """See `Body.read`."""
-        if (self.length or 0) > most:
-            raise BadRequest(413, f"the body has {self.length} bytes; {most} is the most here")
-        data = bytearray(min(self.length if self.length is not None else 4096, most) + 1)
+        if (self.length or 0) > limit:
+            raise BadRequest(413, f"the body has {self.length} bytes; the limit is {limit}")
+        data = bytearray(min(self.length if self.length is not None else 4096, limit) + 1)
         size = 0
         while True:
             if size == len(data):
-                if size > most:
-                    raise BadRequest(413, f"the body is longer than {most} bytes")
-                data += bytes(min(size, most + 1 - size))
+                if size > limit:
+                    raise BadRequest(413, f"the body is longer than {limit} bytes")
+                data += bytes(min(size, limit + 1 - size))
             with memoryview(data) as view:
                 count = await self.receive_into(view[size:])
             if not count:
@@ -95,58 +97,58 @@ class StreamBody:
             if not self._left:
                 return 0
         count = min(self._left, len(buffer))
-        if self._early:
-            count = min(count, len(self._early))
-            buffer[:count] = self._early[:count]
-            del self._early[:count]
+        if self._buffered:
+            count = min(count, len(self._buffered))
+            buffer[:count] = self._buffered[:count]
+            del self._buffered[:count]
         else:
             count = await self._stream.receive_into(buffer[:count])
             if not count:
-                raise Gone("the peer has left")
+                raise Gone("the peer disconnected")
         self._left -= count
         return count
 
     async def _begin(self) -> None:
         if self.expected:
             self.expected = False
-            if not self._early:
+            if not self._buffered:
                 await self._stream.send(CONTINUE)
 
-    async def _more(self, most: int) -> None:
-        """Read what is there, to be looked at before it is handed out."""
-        more = bytearray(most)
+    async def _read_ahead(self, limit: int) -> None:
+        """Append up to `limit` received bytes to the read-ahead buffer."""
+        more = bytearray(limit)
         count = await self._stream.receive_into(memoryview(more))
         if not count:
-            raise Gone("the peer has left")
-        self._early += memoryview(more)[:count]
+            raise Gone("the peer disconnected")
+        self._buffered += memoryview(more)[:count]
 
     async def _next_chunk(self) -> None:
         if not self._first and await self._line() != b"\r\n":
-            raise BadRequest(400, "a chunk of the body is longer than it says")
+            raise BadRequest(400, "a chunk of the body is longer than its declared size")
         self._first = False
-        said = _SIZE.fullmatch(await self._line())
-        if said is None:
+        size_line = _SIZE.fullmatch(await self._line())
+        if size_line is None:
             raise BadRequest(400, "a chunk of the body does not begin with its size")
-        self._left = int(said[1], 16)
+        self._left = int(size_line[1], 16)
         if self._left:
             return
         self._chunked = False
         for _ in range(TRAILERS_MAX):
             if await self._line() == b"\r\n":
                 return
-        raise BadRequest(400, f"more than {TRAILERS_MAX} lines follow the body")
+        raise BadRequest(400, f"the body has more than {TRAILERS_MAX} trailer lines")
 
     async def _line(self) -> bytes:
-        while (end := self._early.find(b"\n") + 1) == 0:
-            if len(self._early) > LINE_BYTES_MAX:
-                raise BadRequest(400, "a line between the chunks of the body does not end")
-            await self._more(LINE_BYTES_MAX)
-        line = bytes(self._early[:end])
-        del self._early[:end]
+        while (end := self._buffered.find(b"\n") + 1) == 0:
+            if len(self._buffered) > LINE_BYTES_MAX:
+                raise BadRequest(400, "a line between the chunks of the body is too long")
+            await self._read_ahead(LINE_BYTES_MAX)
+        line = bytes(self._buffered[:end])
+        del self._buffered[:end]
         if not line.endswith(b"\r\n") or b"\r" in line[:-2]:  # a proxy might split it otherwise
             raise BadRequest(400, "a line between the chunks of the body must end with CRLF")
         return line
 
 
-def _broken(error: Gone) -> BadRequest:
-    return BadRequest(408, "the body is too slow") if error.slow else CutOff()
+def _to_bad_request(error: Gone) -> BadRequest:
+    return BadRequest(408, "the body is arriving too slowly") if error.slow else CutOff()

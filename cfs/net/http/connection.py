@@ -1,8 +1,8 @@
-"""One peer: its requests in turn, each answered before the next is looked at.
+"""Serves the requests of one HTTP connection, one at a time.
 
-An answer ends the connection when the peer or the service wants that, or when the peer sends a body
-that nobody read: then the rest is thrown away for a moment, since a socket that is closed with
-bytes unread takes back what was sent last.
+The connection closes after a response if either side asks for that, or if a request body remains
+unread. Incoming data is then discarded for a short time, because closing a socket with unread bytes
+resets it and can lose the response.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from cfs.net.http.stream import Gone, Stream
 from cfs.net.tasks import run_all
 
 IDLE_S = 75.0
-"""More than the minute of most balancers: whoever sends requests is to end a connection."""
+"""Idle timeout; above the usual 60 s of load balancers, so that they close first."""
 HEAD_S = 15.0
 READ_BYTES = 16 << 10
 UNREAD_BYTES_MAX = 256 << 10
-"""So much of a body that nobody read is read to keep the connection."""
+"""An unread body up to this size is drained to keep the connection open."""
 LINGER_S = 2.0
 
 _LOG = structlog.get_logger()
@@ -44,7 +44,7 @@ _LOG = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manner:
-    """How a service answers, the same for all its connections."""
+    """The handler and settings shared by all connections of an HTTP service."""
 
     answer: Answer
     refuse: Refuse = refuse_plainly
@@ -53,29 +53,29 @@ class Manner:
 
 
 class Connection:
-    """One peer of a service."""
+    """One client connection of an HTTP service."""
 
-    def __init__(self, stream: Stream, peer: str, number: str, manner: Manner) -> None:
+    def __init__(self, stream: Stream, peer: str, number: str, settings: Manner) -> None:
         self.idle_since: float | None = trio.current_time()
-        """None while a request is under way."""
+        """When the connection became idle, or None while a request is in flight."""
         self.closing = False
-        """End after the present answer."""
+        """Whether to close after the current response."""
         self._scope = trio.CancelScope()
         self._stream = stream
         self._peer = peer
         self._number = number
         self._count = 0
-        self._manner = manner
-        self._early = bytearray()
+        self._settings = settings
+        self._buffered = bytearray()
 
     def end(self) -> None:
-        """End when the request under way is answered, or at once without one."""
+        """Close the connection after the current response, or immediately if it is idle."""
         self.closing = True
         if self.idle_since is not None:
             self._scope.cancel()
 
     async def run(self) -> None:
-        """Answer requests until either side has enough."""
+        """Serve requests until either side closes the connection."""
         try:
             with self._scope:
                 while not self.closing and await self._next():
@@ -84,76 +84,82 @@ class Connection:
             return
 
     async def _next(self) -> bool:
-        """Answer one request; tell whether another may follow."""
+        """Serve one request; return whether the connection can be reused."""
         self._count += 1
         request_id = f"{self._number}{self._count:04X}"
         self._stream.begin(IDLE_S)
         try:
-            found = await self._head()
+            request_head = await self._head()
         except BadRequest as error:
             self.idle_since = None
-            said = self._manner.refuse(error.status, str(error), request_id)
-            await self._send(said, None, close=True)
+            response = self._settings.refuse(error.status, str(error), request_id)
+            await self._send(response, None, close=True)
             self._log(request_id, "-", "-", error.status, 0.0, why=str(error))
             await self._linger()
             return False
-        if found is None:
+        if request_head is None:
             return False
-        body = StreamBody(found, self._stream, self._early)
-        if found.expects and body.done:
+        body = StreamBody(request_head, self._stream, self._buffered)
+        if request_head.expects and body.done:
             # Without it `aws s3` misreads the next answer on this connection, and waits a minute.
             await self._stream.send(head.CONTINUE)
         request = Request(
-            id=request_id, method=found.method, path=found.path, query=found.query,
-            headers=found.headers, body=body, peer=self._peer, secure=self._stream.secure,
-        )  # fmt: skip
-        return await self._exchange(request, body, found)
+            id=request_id,
+            method=request_head.method,
+            path=request_head.path,
+            query=request_head.query,
+            headers=request_head.headers,
+            body=body,
+            peer=self._peer,
+            secure=self._stream.secure,
+        )
+        return await self._exchange(request, body, request_head)
 
     async def _head(self) -> head.Head | None:
-        """Give the next head; None when none comes."""
+        """Read the next request's headers; return None on end of stream or idle timeout."""
         buffer = memoryview(bytearray(READ_BYTES))
-        ends = trio.current_time() + IDLE_S
+        deadline = trio.current_time() + IDLE_S
         while True:
-            if self._early:
+            if self._buffered:
                 if self.idle_since is not None:
                     self.idle_since = None
                     self._stream.begin()
-                    ends = trio.current_time() + HEAD_S
-                found = head.parse(self._early)
-                if found is not None:
-                    return found
+                    deadline = trio.current_time() + HEAD_S
+                request_head = head.parse(self._buffered)
+                if request_head is not None:
+                    return request_head
             try:
-                count = await self._stream.receive_into(buffer, ends - trio.current_time())
+                count = await self._stream.receive_into(buffer, deadline - trio.current_time())
             except Gone as error:
-                if error.slow and self._early:
-                    raise BadRequest(408, "the head of the request did not come in time") from None
+                if error.slow and self._buffered:
+                    raise BadRequest(408, "the request headers did not arrive in time") from None
                 return None
             if not count:
                 return None
-            self._early += buffer[:count]
+            self._buffered += buffer[:count]
 
-    async def _exchange(self, request: Request, body: StreamBody, asked: head.Head) -> bool:
-        begun, sent_before = time.perf_counter(), self._stream.sent
+    async def _exchange(self, request: Request, body: StreamBody, request_head: head.Head) -> bool:
+        started, sent_before = time.perf_counter(), self._stream.sent
         response = await self._answer(request)
         unread = not body.done
         skips = unread and not body.expected and (body.length or 0) <= UNREAD_BYTES_MAX
-        close = asked.close or self.closing or (unread and not skips)
+        close = request_head.close or self.closing or (unread and not skips)
         cut = "the connection ended"
         try:
-            send = partial(self._send, response, asked, close=close)
-            await (send() if response.work is None else _together(send, response.work))
+            send = partial(self._send, response, request_head, close=close)
+            await (send() if response.work is None else _run_concurrently(send, response.work))
             cut = ""
         except Gone:
             raise
-        except Exception as error:  # noqa: BLE001 - one answer ends, not the service
-            cut = f"the answer could not be read to its end: {error}"
+        except Exception as error:  # noqa: BLE001 - fail this response, not the service
+            cut = f"the response body could not be read completely: {error}"
             if not isinstance(error, CfsError):
-                _LOG.exception("http_answer_failed", service=self._manner.name, id=request.id)
+                _LOG.exception("http_answer_failed", service=self._settings.name, id=request.id)
             return False
         finally:
             self._log(
                 request.id, request.method, request.path, response.status,
-                time.perf_counter() - begun, sent=self._stream.sent - sent_before,
+                time.perf_counter() - started, sent=self._stream.sent - sent_before,
                 **({"cut": cut} if cut else {}),
             )  # fmt: skip
         if unread and not close:
@@ -163,24 +169,26 @@ class Connection:
         return not close
 
     async def _answer(self, request: Request) -> Response:
-        manner = self._manner
+        settings = self._settings
         try:
-            return await manner.answer(request)
+            return await settings.answer(request)
         except BadRequest as error:
-            return manner.refuse(error.status, str(error), request.id)
+            return settings.refuse(error.status, str(error), request.id)
         except Exception:  # noqa: BLE001 - as above
-            _LOG.exception("http_answer_failed", service=manner.name, id=request.id)
-            reason = f"this is a fault of the server; its log has it as {request.id}"
-            return manner.refuse(500, reason, request.id)
+            _LOG.exception("http_answer_failed", service=settings.name, id=request.id)
+            reason = f"internal server error; see request {request.id} in the server log"
+            return settings.refuse(500, reason, request.id)
 
-    async def _send(self, response: Response, asked: head.Head | None, *, close: bool) -> None:
-        """Send an answer. Raises Gone, and whatever its pieces raise."""
+    async def _send(
+        self, response: Response, request_head: head.Head | None, *, close: bool
+    ) -> None:
+        """Send a response. Raises Gone, and any error from the body generator."""
         headers = dict(response.headers)
         body, length, status = response.body, response.length, response.status
         if not isinstance(body, AsyncGenerator):
             length = len(body) if length is None else length
-        bare = status in {204, 304} or (asked is not None and asked.method == "HEAD")
-        chunked = length is None and not bare and (asked is None or asked.current)
+        bare = status in {204, 304} or (request_head is not None and request_head.method == "HEAD")
+        chunked = length is None and not bare and (request_head is None or request_head.current)
         if length is not None and status not in {204, 304}:
             headers["content-length"] = str(length)
         if chunked:
@@ -206,7 +214,7 @@ class Connection:
             async for piece in pieces:
                 if left is not None:
                     left -= len(piece)
-                    assert left >= 0, "an answer is longer than it says"
+                    assert left >= 0, "the response is longer than its declared length"
                 if chunked and len(piece):
                     await self._stream.send(b"%x\r\n" % len(piece))
                 await self._stream.send(piece)
@@ -214,10 +222,10 @@ class Connection:
                     await self._stream.send(b"\r\n")
         if chunked:
             await self._stream.send(b"0\r\n\r\n")
-        assert not left, "an answer is shorter than it says"
+        assert not left, "the response is shorter than its declared length"
 
     async def _skip(self, body: StreamBody) -> bool:
-        """Read what is left of a body; tell whether it came."""
+        """Drain the rest of a request body; return whether its end was reached."""
         buffer = memoryview(bytearray(READ_BYTES))
         size = 0
         try:
@@ -231,7 +239,7 @@ class Connection:
         return False
 
     async def _linger(self) -> None:
-        """Let the peer read the answer before the connection is closed; see the module."""
+        """Discard input briefly, so that the peer can read the response before the close."""
         self._stream.finish()
         buffer = memoryview(bytearray(READ_BYTES))
         with trio.move_on_after(LINGER_S):
@@ -241,13 +249,13 @@ class Connection:
     def _log(
         self, request_id: str, method: str, path: str, status: int, seconds: float, **more: object
     ) -> None:
-        say = _LOG.info if self._manner.log_level == "info" else _LOG.debug
-        say(
-            "http_request", service=self._manner.name, id=request_id, method=method, path=path,
+        log = _LOG.info if self._settings.log_level == "info" else _LOG.debug
+        log(
+            "http_request", service=self._settings.name, id=request_id, method=method, path=path,
             status=status, ms=round(seconds * 1000, 1), peer=self._peer, **more,
         )  # fmt: skip
 
 
-async def _together(*steps: Callable[[], Awaitable[None]]) -> None:
-    """Run each to its end, also when another fails."""
+async def _run_concurrently(*steps: Callable[[], Awaitable[None]]) -> None:
+    """Run all steps concurrently to completion, even if one fails."""
     await run_all(lambda step: step(), steps)

@@ -1,7 +1,8 @@
-"""The lines before a body: read by h11, written here.
+"""Parses HTTP request headers with h11 and writes response headers.
 
-h11 knows what else is sent as a request and must not pass: folded lines, blanks before colons, two
-lengths. It reads one head at a time and never sees a body, which would cost three copies.
+h11 handles the malformed requests that must not pass: folded lines, spaces before colons,
+conflicting lengths. It parses one header block at a time and never sees a body, which would cost
+three copies.
 """
 
 from __future__ import annotations
@@ -19,24 +20,27 @@ import h11
 from cfs.net.http.message import BadRequest
 
 HEAD_BYTES_MAX = 32 << 10
-"""A key of 1,024 bytes takes 3 KiB, its metadata 2 KiB, a signature 1 KiB; each may come twice."""
+"""Size limit for the request line and headers.
+
+A 1,024-byte key takes 3 KiB, its metadata 2 KiB and a signature 1 KiB; each may appear twice.
+"""
 CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _END = re.compile(rb"\n\r?\n")
-_NO_HEAD = re.compile(rb"[\0\v\f]|\r[^\n]")
-"""h11 refuses these, too, but in a time that grows with the square of the blanks before them."""
-_NO_VALUE = re.compile(r"[\0\r\n]")
+_INVALID_IN_HEAD = re.compile(rb"[\0\v\f]|\r[^\n]")
+"""Control characters; h11 also rejects them, but takes quadratic time after spaces."""
+_INVALID_IN_VALUE = re.compile(r"[\0\r\n]")
 
 
 class Head:
-    """A request's first lines."""
+    """The parsed request line and headers."""
 
     __slots__ = (
         "chunked", "close", "current", "expects", "headers", "length", "method", "path", "query",
     )  # fmt: skip
 
     def __init__(self, event: h11.Request) -> None:
-        """Take over what h11 has read. Raises BadRequest."""
+        """Convert an h11 request event. Raises BadRequest."""
         headers: dict[str, str] = {}
         for raw_name, raw_value in event.headers:
             name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
@@ -44,18 +48,18 @@ class Head:
         self.headers = headers
         self.method = event.method.decode("ascii")
         target = event.target.decode("ascii")
-        if not target.startswith("/") and "://" in target:  # as to a proxy
+        if not target.startswith("/") and "://" in target:  # absolute form, as sent to a proxy
             try:
                 parts = urlsplit(target)
             except ValueError:
-                raise BadRequest(400, f"{target!r} is no address") from None
+                raise BadRequest(400, f"{target!r} is not a valid URL") from None
             target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         self.path, _, self.query = target.partition("?")
         self.chunked = "transfer-encoding" in headers
         if self.chunked and "content-length" in headers:
-            raise BadRequest(400, "a body has a length or comes in chunks, not both")
+            raise BadRequest(400, "a request cannot have both Content-Length and Transfer-Encoding")
         if self.chunked and event.http_version < b"1.1":
-            raise BadRequest(400, "a body in chunks needs HTTP/1.1")
+            raise BadRequest(400, "a chunked body needs HTTP/1.1")
         self.length = 0 if self.chunked else int(headers.get("content-length", 0))
         self.current = event.http_version >= b"1.1"
         words = headers.get("connection", "").lower()
@@ -64,23 +68,23 @@ class Head:
 
 
 def parse(data: bytearray) -> Head | None:
-    """Take a head off the beginning of `data`; None when more is to come. Raises BadRequest."""
-    while data[:2] == b"\r\n":  # some end a body so
+    """Consume the headers at the start of `data`; None if incomplete. Raises BadRequest."""
+    while data[:2] == b"\r\n":  # some clients send CRLF after a body
         del data[:2]
-    found = _END.search(data)
-    size = found.end() if found else len(data)
+    terminator = _END.search(data)
+    size = terminator.end() if terminator else len(data)
     if size > HEAD_BYTES_MAX:
-        raise BadRequest(431, f"the head of a request has at most {HEAD_BYTES_MAX} bytes")
-    if not found and (not data or data[:1].isalpha()):
+        raise BadRequest(431, f"the request headers exceed {HEAD_BYTES_MAX} bytes")
+    if not terminator and (not data or data[:1].isalpha()):
         return None
-    if _NO_HEAD.search(data, 0, size):
-        raise BadRequest(400, "this is no HTTP request: its head has a control character")
+    if _INVALID_IN_HEAD.search(data, 0, size):
+        raise BadRequest(400, "invalid HTTP request: the headers contain a control character")
     reader = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
     reader.receive_data(bytes(data[:size]))
     try:
         event = reader.next_event()
     except h11.RemoteProtocolError as error:
-        raise BadRequest(error.error_status_hint, f"this is no HTTP request: {error}") from None
+        raise BadRequest(error.error_status_hint, f"invalid HTTP request: {error}") from None
     if not isinstance(event, h11.Request):
         return None
     del data[:size]
@@ -88,17 +92,19 @@ def parse(data: bytearray) -> Head | None:
 
 
 def compose(status: int, headers: Mapping[str, str]) -> bytes:
-    """Give the first lines of an answer."""
-    lines = [_first_line(status), f"date: {_date(int(time.time()))}"]
+    """Encode the status line and headers of a response."""
+    lines = [_status_line(status), f"date: {_date(int(time.time()))}"]
     for name, value in headers.items():
-        assert not _NO_VALUE.search(name + value), f"{name!r} would end the line"
+        assert not _INVALID_IN_VALUE.search(name + value), (
+            f"header {name!r} contains a line break or NUL"
+        )
         lines.append(f"{name}: {value}")
     lines.append("\r\n")
     return "\r\n".join(lines).encode("latin-1", "replace")
 
 
 @lru_cache(maxsize=64)
-def _first_line(status: int) -> str:
+def _status_line(status: int) -> str:
     return f"HTTP/1.1 {status} {HTTPStatus(status).phrase}"
 
 

@@ -1,7 +1,7 @@
-"""What is asked and what is answered.
+"""HTTP request and response types.
 
-Names of headers are in small letters; values are texts in Latin-1, which loses no byte. A path and
-a query stay as they were sent: percent signs mean different things to different services.
+Header names are lower case. Values are decoded as Latin-1, which preserves every byte. The path and
+query are not percent-decoded, because services interpret them differently.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Pieces = AsyncGenerator[Buffer, None]
 
 
 class BadRequest(CfsError):
-    """What a peer sent is no request that can be answered; `status` says in what way."""
+    """An invalid request; `status` is the HTTP status to respond with."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -25,28 +25,28 @@ class BadRequest(CfsError):
 
 
 class CutOff(BadRequest):
-    """The peer left before the end of its body."""
+    """The peer disconnected before the end of the request body."""
 
     def __init__(self) -> None:
-        super().__init__(400, "the body is cut off")
+        super().__init__(400, "the body is truncated")
 
 
 class Body(Protocol):
-    """The bytes that follow a head. Who does not read them lets the connection end."""
+    """A request body. Leaving it unread may close the connection."""
 
     length: int | None
-    """None when only the end will tell."""
+    """The body length in bytes, or None for a chunked body."""
 
     async def receive_into(self, buffer: memoryview) -> int:
         """Read at least one byte; 0 at the end. Raises BadRequest when it is cut off or slow."""
         ...
 
-    async def line(self, most: int) -> bytes:
-        """Read a line with its end; less where the body ends, or of one longer than `most`."""
+    async def line(self, limit: int) -> bytes:
+        """Read a line including its terminator, stopping at `limit` bytes or the body's end."""
         ...
 
-    async def read(self, most: int) -> bytes:
-        """Give the whole body. Raises BadRequest, also when it is longer than `most`."""
+    async def read(self, limit: int) -> bytes:
+        """Return the entire body. Raises BadRequest, also if it exceeds `limit` bytes."""
         ...
 
 
@@ -61,17 +61,17 @@ class Request:
     headers: Mapping[str, str]
     body: Body
     peer: str
-    """The address it came from: that of a balancer, if there is one."""
+    """The remote address, which may be that of a load balancer."""
     secure: bool
-    """It came through TLS."""
+    """Whether the request arrived over TLS."""
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
 class Response:
-    """One answer.
+    """An HTTP response.
 
-    `body` is bytes, or pieces as they come. With pieces, `length` is their sum; None: it is not
-    known before the last. To HEAD no body is sent: give the `length` that GET would have.
+    `body` is bytes or an async generator. For a generator, `length` is the total size, or None if
+    unknown. A response to HEAD has no body; set the `length` that GET would return.
     """
 
     status: int = 200
@@ -79,18 +79,18 @@ class Response:
     body: Buffer | Pieces = b""
     length: int | None = None
     work: Callable[[], Awaitable[None]] | None = None
-    """Runs while the body is sent, and to its end even if the peer leaves."""
+    """A task that runs while the body is sent and completes even if the peer disconnects."""
 
 
 Answer = Callable[[Request], Awaitable[Response]]
-"""Answers a request. What it raises is a bug: it is logged, and the peer is told 500."""
+"""A request handler. An unexpected exception is logged and becomes status 500."""
 
 Refuse = Callable[[int, str, str], Response]
-"""Words a refusal of the service itself: status, reason, the request's id."""
+"""Builds the server's own error responses from a status, a reason and the request id."""
 
 
 def refuse_plainly(status: int, reason: str, request_id: str) -> Response:
-    """Give the reason as a line of text."""
+    """Return an error response with the reason as plain text."""
     del request_id
     return Response(
         status=status,

@@ -36,7 +36,7 @@ class TrustedProxies:
                 break
         secure = request.secure
         if protocols := request.headers.get("x-forwarded-proto"):
-            secure = all(one.strip().lower() == "https" for one in protocols.split(","))
+            secure = all(protocol.strip().lower() == "https" for protocol in protocols.split(","))
         return replace(request, peer=peer, secure=secure)
 
     def _trusts(self, address: IPv4Address | IPv6Address) -> bool:
@@ -44,9 +44,9 @@ class TrustedProxies:
 
 
 def _address(text: str) -> IPv4Address | IPv6Address:
-    found = _WITH_PORT.fullmatch(text)
+    match = _WITH_PORT.fullmatch(text)
     try:
-        address = ip_address(found[1] or found[2] or "" if found else text)
+        address = ip_address(match[1] or match[2] or "" if match else text)
     except ValueError:
-        raise BadRequest(400, f"X-Forwarded-For has {text!r}, which is no IP address") from None
+        raise BadRequest(400, f"X-Forwarded-For has {text!r}, which is not an IP address") from None
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address

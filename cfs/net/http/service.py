@@ -1,7 +1,7 @@
-"""An HTTP service: listens, bounds what is open, ends without cutting answers off.
+"""An HTTP server with a connection limit and graceful shutdown.
 
-At `CONNECTIONS_MAX` the connection that has been idle for longest makes room for the next; with
-none idle, new ones wait in the kernel.
+At `CONNECTIONS_MAX`, the connection that has been idle longest is closed. If none is idle, new
+connections wait in the kernel's backlog.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ CONNECTIONS_MAX = 1024
 BACKLOG = 512
 HANDSHAKE_S = 10.0
 STOP_S = 10.0
-PATIENCE_S = 0.1
-ROOM_S = 1.0
-"""Until others close, when the process may open no more files."""
+ACCEPT_RETRY_S = 0.1
+EVICT_POLL_S = 1.0
+"""How often to check for an idle connection to close while at the connection limit."""
 _HELLO = b"\x16"
-"""With this byte TLS begins."""
+"""The first byte of a TLS handshake."""
 
 _LOG = structlog.get_logger()
 
 
 class Service:
-    """Answers HTTP at one address.
+    """Serves HTTP on one address.
 
-    `answer` gets every request that is one; `refuse` words what the service refuses by itself.
-    `tls` gives the context for the next handshake: a new certificate counts from then on.
+    `answer` handles every valid request, and `refuse` builds the server's own error responses.
+    `tls` is called for each handshake, so a new certificate takes effect immediately.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class Service:
         connections_max: int = CONNECTIONS_MAX, entropy: Entropy | None = None,
     ) -> None:  # fmt: skip
         self.addresses: list[tuple[str, int]] = []
-        """Where it listens."""
-        self._manner = Manner(answer=answer, refuse=refuse, name=name, log_level=log_level)
+        """The addresses that the server listens on."""
+        self._settings = Manner(answer=answer, refuse=refuse, name=name, log_level=log_level)
         self._tls = tls
-        self._most = connections_max
+        self._connections_max = connections_max
         self._open: dict[Connection, None] = {}
         self._count = 0
-        """Those that shake hands, too."""
-        self._fewer = trio.Event()
+        """The number of open connections, including those still in the TLS handshake."""
+        self._connection_closed = trio.Event()
         self._stopping = trio.CancelScope()
         self._numbers = itertools.count(1)
         self._run_id = (entropy or SystemEntropy()).random_bytes(4).hex().upper()
@@ -65,9 +65,9 @@ class Service:
         self, host: str, port: int,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:  # fmt: skip
-        """Listen and answer until `stop`, or until cancelled: then open requests are cut off.
+        """Listen and serve until `stop` is called. Cancellation aborts requests in flight.
 
-        Raises Unavailable when the address cannot be had.
+        Raises Unavailable if the address cannot be bound.
         """
         await self.serve(await _listen(host, port), task_status)
 
@@ -75,7 +75,7 @@ class Service:
         self, sockets: list[socket.socket],
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:  # fmt: skip
-        """Answer on sockets that listen and do not block, as `run`; closes them."""
+        """Serve on non-blocking listening sockets, like `run`, and close them afterwards."""
         self.addresses = [sock.getsockname()[:2] for sock in sockets]
         try:
             task_status.started()
@@ -91,48 +91,48 @@ class Service:
                 sock.close()
 
     async def stop(self, patience_s: float = STOP_S) -> None:
-        """Take no more requests; return when the open ones are answered, or time is over."""
+        """Stop accepting requests and wait, up to the timeout, for those in flight."""
         self._stopping.cancel()
         with trio.move_on_after(patience_s):
             while self._count:
                 for connection in list(self._open):
                     connection.end()
-                await self._fewer.wait()
+                await self._connection_closed.wait()
 
     async def _accept(self, sock: socket.socket, nursery: trio.Nursery) -> None:
         while True:
-            while self._count >= self._most:
-                self._make_room()
-                with trio.move_on_after(ROOM_S):  # others may be idle by then
-                    await self._fewer.wait()
+            while self._count >= self._connections_max:
+                self._evict_idle()
+                with trio.move_on_after(EVICT_POLL_S):  # others may be idle by then
+                    await self._connection_closed.wait()
             try:
                 accepted, address = sock.accept()
             except BlockingIOError:
                 await trio.lowlevel.wait_readable(sock)
             except OSError as error:
                 if error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}:
-                    await trio.sleep(PATIENCE_S)
+                    await trio.sleep(ACCEPT_RETRY_S)
             else:
                 self._count += 1
                 nursery.start_soon(self._serve, accepted, str(address[0]))
                 await trio.lowlevel.checkpoint()
 
-    def _make_room(self) -> None:
-        idle = [one for one in self._open if one.idle_since is not None]
+    def _evict_idle(self) -> None:
+        idle = [connection for connection in self._open if connection.idle_since is not None]
         if idle:
-            min(idle, key=lambda one: one.idle_since or 0.0).end()
+            min(idle, key=lambda connection: connection.idle_since or 0.0).end()
 
     async def _serve(self, sock: socket.socket, peer: str) -> None:
         stream = None
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            secure = sock if self._tls is None else await self._secured(sock, self._tls(), peer)
+            secure = sock if self._tls is None else await self._handshake(sock, self._tls(), peer)
             if secure is None:
                 return
             stream = Stream(secure)
             number = f"{self._run_id}{next(self._numbers):06X}"
-            connection = Connection(stream, peer, number, self._manner)
+            connection = Connection(stream, peer, number, self._settings)
             self._open[connection] = None
             try:
                 await connection.run()
@@ -145,32 +145,32 @@ class Service:
         finally:
             sock.close() if stream is None else stream.close()
             self._count -= 1
-            self._fewer.set()
-            self._fewer = trio.Event()
+            self._connection_closed.set()
+            self._connection_closed = trio.Event()
 
-    async def _secured(
+    async def _handshake(
         self, sock: socket.socket, context: ssl.SSLContext, peer: str
     ) -> socket.socket | None:
-        """Shake hands; tell who speaks plain HTTP that this is the wrong word."""
+        """Perform the TLS handshake; respond with status 400 to a plain HTTP client."""
         with trio.move_on_after(HANDSHAKE_S):
             await trio.lowlevel.wait_readable(sock)
             if sock.recv(1, socket.MSG_PEEK) in {_HELLO, b""}:
                 return await secured(sock, context)
-            sock.recv(HEAD_BYTES_MAX)  # else closing takes the answer back
-            said = b"this address speaks https\n"
-            await Stream(sock).send(compose(400, {"connection": "close"}) + said)
+            sock.recv(HEAD_BYTES_MAX)  # closing with unread data would lose the response
+            body = b"this address speaks https\n"
+            await Stream(sock).send(compose(400, {"connection": "close"}) + body)
         _LOG.debug("http_connection_failed", peer=peer, error="no TLS")
         return None
 
 
 async def _listen(host: str, port: int) -> list[socket.socket]:
-    """Give a socket for each address of a host; an empty one means all. Raises Unavailable."""
+    """Listen on every address of `host` (empty: all interfaces). Raises Unavailable."""
     sockets: list[socket.socket] = []
     try:
-        found = await trio.socket.getaddrinfo(
+        resolved = await trio.socket.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        for family, *_, address in found:
+        for family, *_, address in resolved:
             if port == 0 and sockets:
                 break
             sock = socket.socket(family, socket.SOCK_STREAM)

@@ -1,4 +1,4 @@
-"""A server and a pool on one transport, for the stories of this directory."""
+"""Test fixture: an RPC server and a connection pool on one transport."""
 
 import time
 from contextlib import asynccontextmanager
@@ -41,7 +41,7 @@ def tls_make():
 
 
 class World:
-    """What the handlers saw, and knobs."""
+    """Test RPC handlers, with their settings and the calls they recorded."""
 
     def __init__(self):
         self.server_epoch = 1
@@ -66,14 +66,14 @@ class World:
         }
 
     def statfs(self, context, request, payload):
-        """Answer inline; the payload goes back."""
+        """Reply inline and echo the payload."""
         del context
         return meta.StatFsReply(
             inodes=request.shard, logical_bytes=len(payload), inline_bytes=0
         ), payload
 
     async def getxattr(self, context, request, _payload):
-        """Wait until released."""
+        """Block the request until `release` is set."""
         self.started.append((request.ino, context.deadline))
         try:
             await self.release.wait()
@@ -83,19 +83,19 @@ class World:
         return meta.XattrReply(at=request.ino)
 
     async def listxattr(self, context, request, _payload):
-        """Ask the client back on its own connection."""
+        """Call the client back on its own connection."""
         recall = meta.Recall(shard=1, session=request.session, at=1, leases=())
         await context.peer.call("client.recall", recall, timeout_s=5)
         return meta.XattrReply(at=77)
 
     def lookup(self, context, request, payload):
-        """Fail."""
+        """Fail with NotFound."""
         del context, payload
         raise NotFound("no such name", name=request.name)
 
 
 async def until(condition, limit_s=8):
-    """Wait for what another task, or the network, is about to bring."""
+    """Poll until `condition()` is true; fail after `limit_s`."""
     with trio.fail_after(limit_s):
         while not condition():  # noqa: ASYNC110 - there is no event in the product to wait for
             await trio.sleep(0.001)
@@ -103,7 +103,7 @@ async def until(condition, limit_s=8):
 
 @asynccontextmanager
 async def running(make, world, **pool_options):
-    """Give `(server, pool)`; node 1 is the server."""
+    """Run and yield `(server, pool)`; node 1 is the server."""
     listener = await make("meta", "m1").listen(HOST, 0)
     server = Server(
         listener=listener,

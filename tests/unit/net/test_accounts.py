@@ -1,4 +1,4 @@
-"""What one member may take of a server: bounds, and that others do not notice who meets them."""
+"""Tests per-member server limits, and that they do not affect other members."""
 
 import errno
 
@@ -25,7 +25,7 @@ def on_virtual_time(test):
     trio.run(test, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_connections_are_counted_by_member_whatever_certificate_it_shows():
+def test_connections_are_limited_per_role_and_name():
     accounts = Accounts()
     mine = [accounts.enter("client", "a") for _ in range(BOUNDS.connections)]
     with pytest.raises(Unavailable, match="client a has 128 connections"):
@@ -36,7 +36,7 @@ def test_connections_are_counted_by_member_whatever_certificate_it_shows():
     assert accounts.enter("client", "a") is mine[0]
 
 
-def test_requests_that_wait_are_bounded_in_number_and_bytes():
+def test_requests_in_flight_are_limited_in_number_and_bytes():
     account = Account(Role.CLIENT)
     size = BOUNDS.waiting_bytes // 4
     assert [account.begin(size) for _ in range(5)] == [True] * 4 + [False]
@@ -47,7 +47,7 @@ def test_requests_that_wait_are_bounded_in_number_and_bytes():
     assert not account.begin(0)
 
 
-def test_what_leaves_a_record_behind_has_a_rate():
+def test_methods_that_store_records_are_rate_limited():
     async def test():
         account, other = Account(Role.CLIENT), Account(Role.CLIENT)
         rate = RATES["root.renew"]
@@ -58,7 +58,7 @@ def test_what_leaves_a_record_behind_has_a_rate():
                 account.spend("root.renew")
         other.spend("root.renew")
         account.spend("root.session")
-        await trio.sleep(3600 / rate.an_hour + 1)
+        await trio.sleep(3600 / rate.per_hour + 1)
         account.spend("root.renew")
         with pytest.raises(Unavailable):
             account.spend("root.renew")

@@ -1,4 +1,4 @@
-"""Peers that send what no correct peer sends: closed by name, counted, and others never notice."""
+"""Tests that protocol violations close and count only the offending connection."""
 
 import random
 import socket
@@ -36,7 +36,7 @@ def request(**fields):
     return bytes(encode(Kind.REQUEST, statfs(), **{"method": STATFS, "request": 1, **fields}))
 
 
-def resealed(frame, at, value):
+def with_field(frame, at, value):
     """Change a header field and make the checksum right again."""
     from crc32c import crc32c  # noqa: PLC0415
 
@@ -46,8 +46,8 @@ def resealed(frame, at, value):
     return bytes(frame)
 
 
-def no_text(frame):
-    """Put bytes that are no UTF-8 where a text `????` is."""
+def invalid_utf8(frame):
+    """Replace the placeholder `????` with invalid UTF-8."""
     return bytes(frame).replace(b"????", b"\xff\xfe\xfd\xfc")
 
 
@@ -56,7 +56,7 @@ RANDOM = random.Random(7).randbytes(500)
 CASES = {
     "random bytes": (RANDOM, "magic"),
     "random bytes after hello": (HELLO + RANDOM, "magic"),
-    "other version": (resealed(HELLO, 3, b"\x02"), "version"),
+    "other version": (with_field(HELLO, 3, b"\x02"), "version"),
     "damaged version": (b"CFS\x02" + HELLO[4:], "checksum"),
     "damaged header": (HELLO + request()[:30] + b"\xff" + request()[31:], "checksum"),
     "no hello": (request(), "hello"),
@@ -68,11 +68,11 @@ CASES = {
         "protocol",
     ),
     "future format": (bytes(encode(Kind.HELLO, hello.Hello(format_min=8, format_max=9))), "format"),
-    "unknown kind": (HELLO + resealed(request(), 4, b"\x63"), "kind"),
-    "unknown flag": (HELLO + resealed(request(), 5, b"\x01"), "kind"),
+    "unknown kind": (HELLO + with_field(request(), 4, b"\x63"), "kind"),
+    "unknown flag": (HELLO + with_field(request(), 5, b"\x01"), "kind"),
     "unknown method": (HELLO + request(method=999), "method"),
-    "oversized message": (HELLO + resealed(request(), 16, b"\xff\xff\xff\xff"), "oversized"),
-    "oversized payload": (HELLO + resealed(request(), 20, b"\x01\x00\x00\x01"), "oversized"),
+    "oversized message": (HELLO + with_field(request(), 16, b"\xff\xff\xff\xff"), "oversized"),
+    "oversized payload": (HELLO + with_field(request(), 20, b"\x01\x00\x00\x01"), "oversized"),
     "wrong role": (HELLO + request(method=BY_NAME["meta.internal"].number), "role"),
     "wrong role, large": (
         HELLO + request(method=BY_NAME["meta.internal"].number, payload_bytes=16 << 20),
@@ -83,12 +83,12 @@ CASES = {
         "undecodable",
     ),
     "undecodable error": (HELLO + bytes(encode(Kind.ERROR, 3, request=1)), "undecodable"),
-    "hello that is no text": (
-        no_text(encode(Kind.HELLO, hello.Hello(software="????"))),
+    "hello with invalid UTF-8": (
+        invalid_utf8(encode(Kind.HELLO, hello.Hello(software="????"))),
         "hello",
     ),
-    "error that is no text": (
-        HELLO + no_text(encode(Kind.ERROR, [1, 5, "????", {}], request=1)),
+    "error with invalid UTF-8": (
+        HELLO + invalid_utf8(encode(Kind.ERROR, [1, 5, "????", {}], request=1)),
         "undecodable",
     ),
     "truncated": (HELLO + request()[:-1], "truncated"),
@@ -102,7 +102,7 @@ def make(request):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_closed_by_name_and_counted(make, name):
+def test_a_protocol_violation_closes_the_connection_and_is_counted(make, name):
     sent, reason = CASES[name]
 
     async def main():
@@ -158,7 +158,7 @@ def test_any_damage_to_a_stream_ends_at_most_that_connection(seed):
     trio.run(main)
 
 
-def test_the_caller_learns_that_it_may_not(make):
+def test_a_forbidden_method_is_refused(make):
     async def main():
         world = World()
         async with running(make, world) as (_server, pool):
@@ -200,7 +200,7 @@ def test_idle_connections_of_a_revoked_serial_are_closed(make):
     trio.run(main)
 
 
-def test_one_who_says_no_hello_is_closed_in_time():
+def test_a_peer_without_a_hello_times_out():
     async def main():
         make, world = memory_make(), World()
         async with running(make, world) as (server, _pool):
@@ -217,7 +217,7 @@ OLD_S = NOW_S - 10 * 86_400
 
 
 @pytest.mark.parametrize(
-    "who",
+    "make_identity",
     [
         lambda: identity("client", "x", OTHER)._replace(ca_bundle=AUTHORITY.bundle),
         lambda: identity("client", "x", SAME_ID)._replace(ca_bundle=AUTHORITY.bundle),
@@ -225,13 +225,13 @@ OLD_S = NOW_S - 10 * 86_400
     ],
     ids=["other cluster", "impostor of the cluster", "expired"],
 )
-def test_bad_certificates_are_refused(who):
+def test_bad_certificates_are_refused(make_identity):
     async def main():
         make, world = tls_make(), World()
         with trio.fail_after(10):
             async with running(make, world) as (server, pool):
                 transport = server._listener._transport
-                bad_pool_call = await _try(TlsTransport(who()), server.port)
+                bad_pool_call = await _try(TlsTransport(make_identity()), server.port)
                 assert isinstance(bad_pool_call, CfsError)
                 await until(lambda: transport.counters.get("handshake_refused"))
                 await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
@@ -240,7 +240,7 @@ def test_bad_certificates_are_refused(who):
 
 
 async def _try(transport, port):
-    """Give the error that connecting and reading end in."""
+    """Connect and read, and return the resulting error."""
     try:
         connection = await transport.connect(HOST, port)
         assert await connection.receive_into(memoryview(bytearray(100))) == 0
@@ -258,7 +258,7 @@ def test_two_clusters_under_one_authority_do_not_mix():
         ).listen(HOST, 0)
 
         async def handler(_connection):
-            raise AssertionError("nobody of another cluster gets here")
+            raise AssertionError("a peer of another cluster was accepted")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listener.serve, handler)
@@ -269,7 +269,7 @@ def test_two_clusters_under_one_authority_do_not_mix():
     trio.run(main)
 
 
-def test_without_certificate_or_with_old_tls_nobody_gets_in():
+def test_peers_without_a_certificate_or_with_old_tls_are_refused():
     async def main():
         make, world = tls_make(), World()
         with trio.fail_after(10):
@@ -287,7 +287,7 @@ def test_without_certificate_or_with_old_tls_nobody_gets_in():
 
 
 def _blocking_try(context, port):
-    """Tell whether the server refused."""
+    """Return whether the server refuses a connection with this TLS context."""
     try:
         with (
             socket.create_connection((HOST, port), timeout=5) as sock,
@@ -298,7 +298,7 @@ def _blocking_try(context, port):
         return True
 
 
-def test_hanging_and_garbage_handshakes_cost_nothing(monkeypatch):
+def test_hanging_and_garbage_handshakes_do_not_block_others(monkeypatch):
     monkeypatch.setattr(tls, "HANDSHAKE_LIMIT_S", 0.2)
     monkeypatch.setattr(tls, "HANDSHAKES_MAX", 4)
 

@@ -25,7 +25,7 @@ ENTROPY = SystemEntropy()
 ADDRESSES = (("10.0.0.1", 7000), ("meta-2.example", 7001))
 
 
-def test_a_certificate_says_who_and_until_when():
+def test_a_certificate_has_its_subject_and_validity():
     subject = identity("storage", "rack 1/näs").subject
     assert subject.cluster_id == AUTHORITY.cluster_id
     assert (subject.role, subject.name) == ("storage", "rack 1/näs")
@@ -60,20 +60,20 @@ def test_a_request_must_prove_its_key():
         AUTHORITY.issue(b"junk", role="client", name="c", now_s=NOW_S)
 
 
-def test_an_authority_is_made_again_from_its_parts():
+def test_a_ca_is_restored_from_its_key_and_certificate():
     again = Authority(key=AUTHORITY.key, certificate=AUTHORITY.certificate)
     assert again.cluster_id == AUTHORITY.cluster_id
     assert again.bundle == AUTHORITY.bundle
     assert len(fingerprint(again.certificate)) == 32
 
 
-def test_what_is_no_member_certificate_is_refused():
+def test_invalid_certificates_are_refused():
     for bytes_ in (b"junk", b"-----BEGIN CERTIFICATE-----\n"):
         with pytest.raises(Refused):
             subject_of(bytes_)
 
 
-def test_rotation_keeps_everyone_talking():
+def test_members_can_connect_throughout_a_ca_rotation():
     rotated = AUTHORITY.rotated(now_s=NOW_S)
     retired = rotated.retired()
     old = identity("client", "old")
@@ -124,7 +124,7 @@ class Clock:
 
 
 def ask(server, client):
-    """Have a client's transport ask a server's; give the error, or None."""
+    """Make one RPC from a client transport to a server; return the error or None."""
 
     async def main():
         async with running(lambda role, _: server if role == "meta" else client, World()) as both:
@@ -137,14 +137,14 @@ def ask(server, client):
     return trio.run(main)
 
 
-def test_an_issuer_whose_clock_is_ahead_locks_nobody_out():
+def test_a_certificate_that_is_not_yet_valid_is_accepted():
     early = identity("client", "c", now_s=NOW_S + 400 * DAY_S)
     assert ask(TlsTransport(identity("meta", "m")), TlsTransport(early)) is None
     early = identity("meta", "m", now_s=NOW_S + 400 * DAY_S)
     assert ask(TlsTransport(early), TlsTransport(identity("client", "c"))) is None
 
 
-def test_who_was_away_may_ask_to_be_renewed_and_nothing_else():
+def test_an_expired_certificate_allows_only_renewal():
     old = identity("client", "c", now_s=NOW_S - 60 * DAY_S)
     good = identity("meta", "m")
     assert isinstance(ask(TlsTransport(good), TlsTransport(old)), CfsError)
@@ -162,11 +162,15 @@ def test_a_clock_that_is_behind_or_a_day_off_does_no_harm(days):
     assert ask(TlsTransport(identity("meta", "m")), client) is None
 
 
-def test_a_clock_years_ahead_is_named_beside_the_other():
+def test_large_clock_skew_reports_both_clocks():
     client = TlsTransport(identity("client", "c"), clock=Clock(400))
     error = ask(TlsTransport(identity("meta", "m"), clock=Clock(0)), client)
-    for said in (moment((NOW_S + 400 * DAY_S) * 1000), moment(NOW_S * 1000)[:10], "400 d apart"):
-        assert said in str(error)
+    for expected in (
+        moment((NOW_S + 400 * DAY_S) * 1000),
+        moment(NOW_S * 1000)[:10],
+        "400 d apart",
+    ):
+        assert expected in str(error)
 
 
 def test_a_renewed_identity_is_used_without_restart():
@@ -193,7 +197,7 @@ def test_a_renewed_identity_is_used_without_restart():
     trio.run(main)
 
 
-def test_an_identity_survives_its_directory(tmp_path):
+def test_an_identity_is_saved_and_loaded(tmp_path):
     own = identity("client", "c")
     directory = tmp_path / "deep" / "pki"
     own.save(directory)
@@ -206,7 +210,7 @@ def test_an_identity_survives_its_directory(tmp_path):
     assert sorted(p.name for p in directory.iterdir()) == ["ca.pem", "identity.pem"]
 
 
-def test_an_unsafe_or_missing_identity_is_named(tmp_path):
+def test_an_unsafe_or_missing_identity_is_reported(tmp_path):
     with pytest.raises(NotFound, match="identity"):
         Identity.load(tmp_path)
     identity("client", "c").save(tmp_path)
@@ -224,11 +228,11 @@ def token(**options):
     return issue_token(AUTHORITY, entropy=ENTROPY, **options)
 
 
-def test_a_token_says_where_and_as_what_to_join():
-    made = token(valid_s=3600)
-    text = made.encode()
+def test_a_token_carries_addresses_and_role():
+    issued = token(valid_s=3600)
+    text = issued.encode()
     read = decode_token(f"  {text[:50]}\n{text[50:]}\n")
-    assert read == made
+    assert read == issued
     assert read.addresses == ADDRESSES
     assert read.role == "storage"
     assert read.identity.subject.role == "enrol"
@@ -236,7 +240,7 @@ def test_a_token_says_where_and_as_what_to_join():
     assert read.expires_s == NOW_S + 3600
 
 
-def test_a_token_speaks_tls_and_may_ask_nothing_else():
+def test_a_token_connects_over_tls_but_may_not_call_other_methods():
     enrol = decode_token(token().encode()).identity
 
     def make(role, name):
@@ -251,12 +255,12 @@ def test_a_token_speaks_tls_and_may_ask_nothing_else():
 
 
 def test_one_text_holds_a_token_for_each_role():
-    made = tuple(token(role=role) for role in ("meta", "storage", "client"))
-    text = encode_tokens(made)
-    assert decode_tokens(f" {text[:70]}\n{text[70:]}\n") == made
+    issued = tuple(token(role=role) for role in ("meta", "storage", "client"))
+    text = encode_tokens(issued)
+    assert decode_tokens(f" {text[:70]}\n{text[70:]}\n") == issued
     assert len(text) < 4095  # what a terminal takes as a line: termios(3)
-    assert encode_tokens(made[:1]) == made[0].encode()
-    assert decode_tokens(made[0].encode()) == made[:1]
+    assert encode_tokens(issued[:1]) == issued[0].encode()
+    assert decode_tokens(issued[0].encode()) == issued[:1]
     with pytest.raises(Malformed, match="several roles"):
         decode_token(text)
     for damaged in (text[:-8], text[:5], text[:300] + text[301:], text + "AAAA"):
@@ -264,7 +268,7 @@ def test_one_text_holds_a_token_for_each_role():
             decode_tokens(damaged)
 
 
-def test_damaged_tokens_are_told():
+def test_damaged_tokens_are_refused():
     text = token().encode()
     for damaged in ("", "cfs1.", "hello", text[:-8], text[5:], text[:300] + "A" + text[301:]):
         if damaged != text:
@@ -272,7 +276,7 @@ def test_damaged_tokens_are_told():
                 decode_token(damaged)
 
 
-def test_secrets_open_with_their_key_and_purpose_only():
+def test_secrets_unwrap_only_with_their_key_and_purpose():
     key, secret = bytes(range(32)), b"volume key"
     wrapped = wrap(key, secret, purpose="volume-key/1", entropy=ENTROPY)
     assert secret not in wrapped

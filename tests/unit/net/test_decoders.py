@@ -1,7 +1,7 @@
-"""What others send is read or refused by name: never another exception, whatever the bytes are.
+"""Fuzzes every decoder of untrusted bytes: it succeeds or raises its documented error.
 
-An exception that nobody expects ends a process, and with it what all others have of it. So every
-decoder that reads another party's bytes gets bytes of chance, and good ones with damage.
+An unexpected exception would crash the process for all its clients. So each decoder gets random
+bytes and corrupted valid messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from cfs.net.token import PREFIX, SEVERAL_PREFIX, decode_token, decode_tokens
 pack = msgspec.msgpack.encode
 seeded = settings(max_examples=60, deadline=None, derandomize=True, database=None)
 DEEP = b"\x91" * 50_000 + b"\xc0"
-"""Lists in lists."""
+"""Deeply nested msgpack arrays."""
 
 plain = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.binary() | st.text()
 values = st.recursive(plain, lambda v: st.lists(v) | st.dictionaries(st.text(), v), max_leaves=8)
@@ -43,7 +43,7 @@ packed = st.binary(max_size=200) | values.map(pack)
 
 
 def damaged(good: bytes) -> st.SearchStrategy[bytes]:
-    """Give a good message with some bytes changed, cut off or added."""
+    """Return a strategy that changes, truncates or extends a valid message."""
     places = st.lists(st.tuples(st.integers(0, len(good) - 1), st.integers(0, 255)), max_size=4)
 
     def damage(drawn: tuple[list[tuple[int, int]], int, bytes]) -> bytes:
@@ -143,17 +143,17 @@ SEALED = SEALER.seal(PLAIN)
 
 @seeded
 @given(damaged(SEALED.blob) | st.binary(), damaged(bytes(compression.compress(PLAIN)[1])))
-def test_sealed_chunks(blob: bytes, body: bytes) -> None:
+def test_encrypted_chunks(blob: bytes, body: bytes) -> None:
     opened = _read(lambda data: SEALER.open(SEALED.chunk_id, 1, SEALED.raw, data), blob, Corrupt)
     assert opened in {None, PLAIN}
-    for codec in compression.Codec:  # as a member with the key could seal it
+    for codec in compression.Codec:  # as a member with the key could encrypt it
         plain = _read(lambda data, c=codec: compression.expand(c, data, len(PLAIN)), body, Corrupt)
         assert plain is None or len(plain) == len(PLAIN)
 
 
 @seeded
 @given(st.binary(max_size=200))
-def test_what_a_disk_or_a_storage_node_gives(data: bytes) -> None:
+def test_segment_tables_and_record_headers(data: bytes) -> None:
     _read(container.parse_table, container.MAGIC + data, Corrupt)
     _read(container.parse_table, data, Corrupt)
     assert decode_header(data, b"") is None
@@ -161,12 +161,12 @@ def test_what_a_disk_or_a_storage_node_gives(data: bytes) -> None:
 
 @seeded
 @given(st.binary(max_size=60) | damaged(acl._XATTR_HEAD.pack(2) + acl._XATTR_ENTRY.pack(1, 7, 0)))
-def test_access_lists(data: bytes) -> None:
+def test_acls(data: bytes) -> None:
     _read(acl.from_xattr, data, CfsError)
 
 
 def _read(decode, data, expected):
-    """Decode; None when that is refused as it should be."""
+    """Decode `data`; return None if it raises the expected error."""
     try:
         return decode(data)
     except expected:

@@ -1,4 +1,4 @@
-"""Connections end with the certificate that was shown on them, and with its authority."""
+"""Tests that a connection closes when its certificate expires or its CA is retired."""
 
 import pytest
 import trio
@@ -10,7 +10,7 @@ from tests.unit.net.networld import AUTHORITY, NOW_S, World, identity, running, 
 
 
 class Ahead:
-    """A clock that stands at one second."""
+    """A clock fixed at one time."""
 
     def __init__(self, now_s):
         self.now_s = now_s
@@ -19,7 +19,7 @@ class Ahead:
         return int(self.now_s * 1e9)
 
 
-def test_a_connection_ends_when_the_certificate_does():
+def test_a_connection_ends_when_the_certificate_expires():
     valid_s = 1000
     server = identity("meta", "m1")
     client = identity("client", "c1", valid_s=valid_s)
@@ -41,7 +41,7 @@ def test_a_connection_ends_when_the_certificate_does():
 
 
 @pytest.mark.parametrize(("role", "at_once"), [("admin", True), ("client", False)])
-def test_a_connection_ends_when_the_authority_is_retired(monkeypatch, role, at_once):
+def test_a_connection_ends_when_the_ca_is_retired(monkeypatch, role, at_once):
     monkeypatch.setattr(tls, "DISTRUSTED_S", 0.3)
     rotated = AUTHORITY.rotated(now_s=NOW_S)
     member = identity(role, "c1")._replace(ca_bundle=rotated.bundle)
@@ -71,7 +71,7 @@ def test_a_connection_ends_when_the_authority_is_retired(monkeypatch, role, at_o
     trio.run(main)
 
 
-def test_those_of_the_new_authority_go_on():
+def test_connections_under_the_new_ca_stay_open():
     rotated = AUTHORITY.rotated(now_s=NOW_S)
     server = TlsTransport(identity("meta", "m1", rotated))
     client = TlsTransport(identity("client", "c1", rotated))

@@ -1,5 +1,6 @@
-"""The frame: golden bytes, bounds, and every damaged header told by name."""
+"""Tests the frame format: golden bytes, size limits and corrupt headers."""
 
+import msgpack
 import pytest
 
 from cfs.core.api import meta
@@ -28,6 +29,23 @@ def sample():
 
 def test_golden_bytes():
     assert bytes(sample()) == GOLDEN
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        (meta.StatFs(shard=3), [3]),
+        (meta.Held(1 << 63, 1), [1 << 63, 1]),
+        (meta.Release(inos=(5, 70_000)), ["release", [5, 70_000]]),
+        ({"name": b"\xff", "text": "näs", "n": -1}, {"name": b"\xff", "text": "näs", "n": -1}),
+    ],
+)
+def test_bodies_interoperate_with_the_reference_msgpack_library(message, expected):
+    encoded = encode(Kind.REQUEST, message)
+    body = bytes(encoded[HEADER_BYTES:])
+    assert parse_header(encoded).message_bytes == len(body)
+    assert msgpack.unpackb(body) == expected
+    assert msgpack.packb(expected) == body
 
 
 def test_header_round_trip():

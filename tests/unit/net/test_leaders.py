@@ -1,4 +1,4 @@
-"""The leader of a group is found whatever others say; what may not be sent twice is sent once."""
+"""Tests leader discovery, and that non-idempotent calls are sent only once."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ AGAIN, ONCE = "meta.getattr", "root.admin"
 
 
 class Nodes:
-    """What nodes 1 to 3 say: a reply, an error, or nothing."""
+    """Fake nodes 1 to 3, each scripted to reply, fail or stay silent."""
 
     def __init__(self, **says: Any) -> None:
-        self.says = {int(name[1:]): said for name, said in says.items()}
+        self.says = {int(name[1:]): result for name, result in says.items()}
         self.asked: list[int] = []
         self.refreshed = 0
         self.leaders = Leaders(self.call, self.voters, attempt_s=2, refresh=self.refresh)
@@ -43,26 +43,26 @@ class Nodes:
 
     async def call(self, node: int, _method: str, _request: Any, timeout_s: float) -> Any:
         self.asked.append(node)
-        said = self.says.get(node, Unavailable("no such node"))
-        said = said.pop(0) if isinstance(said, list) else said
-        if said is None:
+        result = self.says.get(node, Unavailable("no such node"))
+        result = result.pop(0) if isinstance(result, list) else result
+        if result is None:
             await trio.sleep(timeout_s)
             raise DeadlineExceeded("silent")
         await trio.lowlevel.checkpoint()
-        if isinstance(said, CfsError):
-            raise said
-        return said
+        if isinstance(result, CfsError):
+            raise result
+        return result
 
     def ask(self, method: str = AGAIN, within_s: float = 10) -> tuple[Any, float]:
-        """Ask; give the reply, or what was raised, and how long that took."""
+        """Call the leader; return the reply or error, and the elapsed time."""
 
         async def main() -> tuple[Any, float]:
             began = trio.current_time()
             try:
-                said = await self.leaders.ask(GROUP, method, None, deadline=began + within_s)
+                result = await self.leaders.ask(GROUP, method, None, deadline=began + within_s)
             except CfsError as error:
-                said = error
-            return said, trio.current_time() - began
+                result = error
+            return result, trio.current_time() - began
 
         return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -82,31 +82,31 @@ class Nodes:
 def test_the_leader_is_found(
     nodes: Callable[[], Nodes], asked: list[int], at_most_s: float
 ) -> None:
-    made = nodes()
-    said, took_s = made.ask()
-    assert (said, made.asked) == ("yes", asked)
+    cluster = nodes()
+    result, took_s = cluster.ask()
+    assert (result, cluster.asked) == ("yes", asked)
     assert took_s <= at_most_s
-    made.says[asked[-1]] = "again"
-    assert made.ask()[0] == "again"
-    assert made.asked[len(asked) :] == asked[-1:]
+    cluster.says[asked[-1]] = "again"
+    assert cluster.ask()[0] == "again"
+    assert cluster.asked[len(asked) :] == asked[-1:]
 
 
-def test_what_may_not_be_sent_twice_is_given_all_the_time_and_sent_once() -> None:
+def test_a_non_idempotent_call_gets_the_full_deadline_and_is_sent_once() -> None:
     nodes = Nodes(n1=None, n2="yes")
-    said, took_s = nodes.ask(ONCE)
-    assert isinstance(said, DeadlineExceeded)
+    result, took_s = nodes.ask(ONCE)
+    assert isinstance(result, DeadlineExceeded)
     assert (nodes.asked, took_s) == ([1], 10)
 
 
 @pytest.mark.parametrize("final", [Refused("no"), SessionUnknown("who?")])
-def test_an_answer_is_an_answer(final: CfsError) -> None:
+def test_a_final_error_is_not_retried(final: CfsError) -> None:
     nodes = Nodes(n1=final)
     assert nodes.ask()[0] is final
     assert nodes.asked == [1]
 
 
-def test_without_a_leader_the_last_answer_is_told() -> None:
-    away = Unavailable("the cable is out", refused=True)
-    said, took_s = Nodes(n1=away, n2=away, n3=away).ask()
-    assert str(said) == f"{AGAIN}: no leader of group 3 answered in time (the cable is out)"
-    assert (said.detail["refused"], round(took_s)) == (True, 10)
+def test_without_a_leader_the_last_error_is_reported() -> None:
+    offline = Unavailable("the cable is out", refused=True)
+    result, took_s = Nodes(n1=offline, n2=offline, n3=offline).ask()
+    assert str(result) == f"{AGAIN}: no leader of group 3 answered in time (the cable is out)"
+    assert (result.detail["refused"], round(took_s)) == (True, 10)

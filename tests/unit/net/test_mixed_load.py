@@ -1,4 +1,4 @@
-"""Mixed sizes over TLS, both ways at once, through sockets that are full most of the time."""
+"""Tests mixed message sizes over TLS, in both directions, under backpressure."""
 
 import random
 
@@ -11,12 +11,12 @@ from cfs.net.pool import Pool
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_every_byte_arrives_whatever_waits_in_between(seed):
+def test_every_payload_arrives_intact_under_backpressure(seed):
     chance = random.Random(seed)
     sizes = [chance.choice((0, 10, 300, 5_000, 16_384, 40_000, 131_000, 300_000, 2_000_000))
              for _ in range(300)]  # fmt: skip
 
-    async def one(pool, n, size):
+    async def round_trip(pool, n, size):
         payload = bytes([n % 251]) * size
         if n % 2:
             put = PutFragment(segment=b"s", index=0, data=1, parity=1, segment_length=1)
@@ -40,7 +40,7 @@ def test_every_byte_arrives_whatever_waits_in_between(seed):
                     await nursery.start(other.run)
                     async with trio.open_nursery() as callers:
                         for n, size in enumerate(sizes):
-                            callers.start_soon(one, (pool, other)[n % 3 == 0], n, size)
+                            callers.start_soon(round_trip, (pool, other)[n % 3 == 0], n, size)
                     nursery.cancel_scope.cancel()
                 assert not server.counters.snapshot()
                 assert not pool.counters.snapshot()

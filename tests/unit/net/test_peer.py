@@ -35,7 +35,7 @@ def virtual():
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_384, 16_385, 32_768, 131_072, 1 << 20, 16 << 20])
-def test_payloads_go_and_come_unchanged(make, size):
+def test_payloads_round_trip_unchanged(make, size):
     payload = (bytes(range(251)) * (size // 251 + 1))[:size]
 
     async def story(_world, _server, pool):
@@ -46,9 +46,9 @@ def test_payloads_go_and_come_unchanged(make, size):
     play(make, story)
 
 
-def test_many_at_once_each_get_their_own(make):
+def test_concurrent_calls_get_their_own_replies(make):
     async def story(_world, _server, pool):
-        async def one(n):
+        async def call(n):
             payload = bytes([n % 251]) * (n * 97 % 60_000)
             reply, back = await pool.call(1, "meta.statfs", statfs(n), payload, timeout_s=20)
             assert reply.inodes == n
@@ -56,7 +56,7 @@ def test_many_at_once_each_get_their_own(make):
 
         async with trio.open_nursery() as nursery:
             for n in range(200):
-                nursery.start_soon(one, n)
+                nursery.start_soon(call, n)
 
     play(make, story)
 
@@ -91,7 +91,7 @@ def test_a_bug_in_a_handler_fails_only_that_call(make):
     play(make, story)
 
 
-def test_what_is_not_served_here_is_retryable(make):
+def test_a_method_without_a_handler_is_retryable(make):
     async def story(_world, _server, pool):
         with pytest.raises(Unavailable, match="not served"):
             await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
@@ -139,7 +139,7 @@ def test_a_shorter_deadline_is_not_kept_waiting_by_a_longer_one():
     async def story(_world, _server, pool):
         ends = {}
 
-        async def one(timeout_s):
+        async def call(timeout_s):
             with pytest.raises(DeadlineExceeded):
                 await pool.call(1, "meta.getxattr", getxattr(1), timeout_s=timeout_s)
             ends[timeout_s] = trio.current_time()
@@ -148,7 +148,7 @@ def test_a_shorter_deadline_is_not_kept_waiting_by_a_longer_one():
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
             for timeout_s in (9.0, 0.05, 0.2, 4.0):
-                nursery.start_soon(one, timeout_s)
+                nursery.start_soon(call, timeout_s)
         for timeout_s, end in ends.items():
             assert end - began == pytest.approx(timeout_s, abs=0.01)
 
@@ -171,12 +171,12 @@ def test_cancelling_a_call_cancels_the_handler(make):
 
 def test_closing_fails_calls_and_cancels_handlers(make):
     async def story(world, server, pool):
-        async def one():
+        async def call():
             with pytest.raises(Unavailable):
                 await pool.call(1, "meta.getxattr", getxattr(4), timeout_s=50)
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(one)
+            nursery.start_soon(call)
             await until(lambda: world.started)
             for peer in list(server.peers):
                 peer.close("the test says so")
@@ -218,22 +218,22 @@ def test_posts_never_wait_and_are_bounded(monkeypatch):
     play(memory_make(), story, clock=virtual())
 
 
-def test_callers_wait_for_room_and_go_on(make, monkeypatch):
+def test_callers_wait_for_send_credit(make, monkeypatch):
     monkeypatch.setattr(calls, "CALLS_BYTES_MAX", 1 << 20)
 
     async def story(_world, _server, pool):
-        most = 0
+        peak = 0
 
-        async def one():
-            nonlocal most
+        async def call():
+            nonlocal peak
             await pool.call(1, "meta.statfs", statfs(), bytes(300_000), timeout_s=30)
-            most = max(most, pool.peer(1)._calls._bytes)
+            peak = max(peak, pool.peer(1)._calls._bytes)
 
         await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
         async with trio.open_nursery() as nursery:
             for _ in range(30):
-                nursery.start_soon(one)
-        assert most <= 1 << 20
+                nursery.start_soon(call)
+        assert peak <= 1 << 20
         assert pool.peer(1)._calls._bytes == 0
 
     play(make, story)
@@ -243,7 +243,7 @@ def test_full_queues_both_ways_do_not_wait_for_one_another(make, monkeypatch):
     monkeypatch.setattr(outbox, "QUEUE_BYTES_MAX", 1 << 20)
 
     async def story(_world, _server, pool):
-        async def one():
+        async def call():
             payload = bytes(900_000)
             _, back = await pool.call(1, "meta.statfs", statfs(), payload, timeout_s=8)
             assert len(back) == len(payload)
@@ -252,7 +252,7 @@ def test_full_queues_both_ways_do_not_wait_for_one_another(make, monkeypatch):
         peer = pool.peer(1)
         async with trio.open_nursery() as nursery:
             for _ in range(60):
-                nursery.start_soon(one)
+                nursery.start_soon(call)
             with trio.move_on_after(0.01):
                 while True:
                     await peer._outbox.wait_room()
@@ -262,7 +262,7 @@ def test_full_queues_both_ways_do_not_wait_for_one_another(make, monkeypatch):
     play(make, story)
 
 
-def test_no_room_before_the_deadline_is_a_deadline(monkeypatch):
+def test_waiting_for_send_credit_respects_the_deadline(monkeypatch):
     monkeypatch.setattr(calls, "CALLS_BYTES_MAX", 1000)
 
     async def story(world, _server, pool):
@@ -272,7 +272,7 @@ def test_no_room_before_the_deadline_is_a_deadline(monkeypatch):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(first)
             await trio.sleep(0.1)
-            with pytest.raises(DeadlineExceeded, match="no room"):
+            with pytest.raises(DeadlineExceeded, match="space in the send queue"):
                 await pool.call(1, "meta.getxattr", getxattr(2), bytes(900), timeout_s=1)
             world.release.set()
 
@@ -286,7 +286,7 @@ def test_a_dead_peer_is_noticed_within_two_seconds():
         (server_side,) = server.peers
         server_side._connection.cut = True
         began = trio.current_time()
-        with pytest.raises(Unavailable, match="silent"):
+        with pytest.raises(Unavailable, match="no response to ping"):
             await pool.call(1, "meta.statfs", statfs(), timeout_s=60)
         assert trio.current_time() - began <= 2.1
         assert pool.counters.get("connection_silent") == 1
@@ -328,10 +328,10 @@ def test_a_reader_that_stopped_ends_the_connection(monkeypatch):
         async with running(make, world) as (server, pool):
             greedy = await make("client", "greedy").connect(HOST, server.port)
             await greedy.send([encode(Kind.HELLO, hello.OURS)])
-            asked = encode(Kind.REQUEST, statfs(), method=27, request=1, payload_bytes=100_000)
+            request = encode(Kind.REQUEST, statfs(), method=27, request=1, payload_bytes=100_000)
             began = trio.current_time()
             with pytest.raises(Unavailable):
-                await greedy.send([asked, bytes(100_000)] * 100)
+                await greedy.send([request, bytes(100_000)] * 100)
             assert 9 < trio.current_time() - began < 12
             assert server.counters.get("connection_stalled") == 1
             await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
@@ -357,7 +357,7 @@ def test_a_slow_link_is_not_a_dead_peer(monkeypatch):
     play(memory_make(), story, clock=virtual())
 
 
-def test_answers_of_one_read_leave_in_one_send():
+def test_replies_to_one_read_are_coalesced():
     async def story(_world, server, pool):
         await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
         (server_side,) = server.peers

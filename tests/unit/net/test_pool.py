@@ -1,4 +1,4 @@
-"""The pool: on demand, shared, failing fast, back again."""
+"""Tests the connection pool: on-demand connects, sharing, back-off and reconnects."""
 
 from contextlib import suppress
 
@@ -25,7 +25,7 @@ def virtual():
 
 
 class Counting:
-    """A transport that counts attempts, and may be told to fail or hang."""
+    """A transport that counts connection attempts and can be set to fail or hang."""
 
     def __init__(self, inner):
         self.inner = inner
@@ -71,16 +71,16 @@ def test_many_callers_share_one_connection_made_on_demand(make):
     play(make, story)
 
 
-def test_a_call_without_a_task_is_told_its_end_once(make):
+def test_start_call_invokes_its_callback_once(make):
     async def story(_world, _server, pool, transport):
         async def ended(meanwhile=lambda: None):
-            told = []
-            pool.start_call(1, "meta.statfs", statfs(), told.append, timeout_s=5)
-            assert not told
+            outcomes = []
+            pool.start_call(1, "meta.statfs", statfs(), outcomes.append, timeout_s=5)
+            assert not outcomes
             meanwhile()
-            await until(lambda: told)
-            (one,) = told
-            return one.unwrap()
+            await until(lambda: outcomes)
+            (outcome,) = outcomes
+            return outcome.unwrap()
 
         assert await ended() == await ended()  # the first has to connect
         transport.down = True
@@ -101,7 +101,7 @@ def test_bulk_has_a_connection_of_its_own(make):
     play(make, story)
 
 
-def test_a_lost_connection_is_made_again(make):
+def test_a_lost_connection_is_reopened(make):
     async def story(world, server, pool, _transport):
         await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
         for peer in list(server.peers):
@@ -168,14 +168,14 @@ def test_a_known_dead_node_does_not_hold_callers_while_it_is_tried_again():
             await trio.sleep(0.05)
         assert transport.attempts >= 2
         transport.hangs = False
-        await trio.sleep(CONNECT_LIMIT_S_MAX + BACKOFF_S_MAX)  # the attempt under way hangs on
+        await trio.sleep(CONNECT_LIMIT_S_MAX + BACKOFF_S_MAX)  # the attempt in flight still hangs
         await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
 
     play(memory_make(), story, clock=virtual())
 
 
-def test_a_node_that_is_only_slow_is_reached_in_the_end():
-    """Each attempt used to be given up after 2 s, for ever."""
+def test_a_slow_node_is_eventually_reached():
+    """The connect timeout grows until a node that needs over 2 s can connect."""
 
     async def story(world, _server, pool, transport):
         transport.delay_s = 3.5
@@ -190,7 +190,7 @@ def test_a_node_that_is_only_slow_is_reached_in_the_end():
         pool.disconnect(1, "lost")
         transport.hangs = True
         began = trio.current_time()
-        with pytest.raises(Unavailable, match=r"in 2.0 s"):  # what it needed once is forgotten
+        with pytest.raises(Unavailable, match=r"in 2.0 s"):  # the timeout was reset
             await pool.call(1, "meta.statfs", statfs(), timeout_s=20)
         assert trio.current_time() - began < 3
 
@@ -207,7 +207,7 @@ def test_unknown_nodes_are_unavailable(make):
     play(make, story)
 
 
-def test_posts_wait_for_the_connection_they_ask_for(make):
+def test_posts_are_queued_while_connecting(make):
     async def story(world, _server, pool, _transport):
         for n in range(10):
             pool.post(1, "meta.getxattr", getxattr(n))
@@ -235,7 +235,7 @@ def test_an_address_may_be_called_without_a_map(make):
     play(make, story)
 
 
-def test_another_node_at_the_address_is_not_taken_for_the_one_meant(make):
+def test_a_node_with_the_wrong_name_is_refused(make):
     async def story(_world, _server, pool, _transport):
         with pytest.raises(Unavailable, match="is m1, not m2"):
             await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
@@ -243,7 +243,7 @@ def test_another_node_at_the_address_is_not_taken_for_the_one_meant(make):
     play(make, story, name_of=lambda _node: "m2")
 
 
-def test_a_revoked_server_is_not_spoken_to(make):
+def test_a_revoked_server_is_refused(make):
     async def story(_world, server, pool, _transport):
         with pytest.raises(Unavailable, match="revoked"):
             await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
@@ -282,7 +282,7 @@ def test_disconnect_closes_both(make):
 
 @pytest.mark.parametrize("turns", range(5))
 def test_a_pool_that_is_ending_is_unavailable(turns: int) -> None:
-    """Its nursery closes a turn before it knows; who posts from another task meets every turn."""
+    """Posting is safe at every step of shutdown, also just after the nursery closes."""
 
     async def main() -> None:
         pool = Pool(

@@ -15,21 +15,21 @@ def listening():
     return sock, (socket.AF_INET, sock.getsockname())
 
 
-def deaf():
-    """Give an address where nobody listens: its port was taken and given back."""
+def closed_address():
+    """Return a loopback address with no listener."""
     sock, address = listening()
     sock.close()
     return address
 
 
-def test_an_address_that_refuses_is_passed_over():
+def test_a_refusing_address_is_skipped():
     listener, good = listening()
 
-    with listener, trio.run(tls._reach, [deaf(), good]) as sock:
+    with listener, trio.run(tls._reach, [closed_address(), good]) as sock:
         assert sock.getpeername() == good[1]
 
 
-def test_an_address_that_is_silent_holds_nobody_up(monkeypatch):
+def test_a_silent_address_does_not_block_the_next(monkeypatch):
     listener, good = listening()
     silent = (socket.AF_INET, (HOST, 1))
     connected = tls._connected
@@ -44,6 +44,6 @@ def test_an_address_that_is_silent_holds_nobody_up(monkeypatch):
         assert sock.getpeername() == good[1]
 
 
-def test_the_first_failure_is_told():
+def test_the_first_failure_is_raised():
     with pytest.raises(ConnectionRefusedError):
-        trio.run(tls._reach, [deaf(), deaf()])
+        trio.run(tls._reach, [closed_address(), closed_address()])

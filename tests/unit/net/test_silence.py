@@ -1,9 +1,9 @@
-"""Silence, as stories of times."""
+"""Tests the keepalive policy with scripted times."""
 
 from cfs.net.silence import Silence, Verdict
 
 
-def test_a_busy_peer_is_given_up_after_two_seconds():
+def test_a_busy_peer_is_dropped_after_two_seconds():
     silence = Silence()
     assert silence.next_look(heard=0.0, busy_since=100.0) == 100.7
     assert silence.judge(100.7, 100.7, 0.0, 100.0) is Verdict.PING
@@ -28,7 +28,7 @@ def test_an_idle_peer_has_ten_seconds_and_ten_more():
     assert silence.judge(20.0, 20.0, 0.0, None) is Verdict.GIVE_UP
 
 
-def test_a_process_that_was_stopped_blames_nobody():
+def test_a_suspended_process_restarts_the_ping_timeout():
     silence = Silence()
     assert silence.judge(100.7, 100.7, 0.0, 100.0) is Verdict.PING
     assert silence.judge(160.0, 102.0, 0.0, 100.0) is Verdict.PING

@@ -1,4 +1,4 @@
-"""The real ports: threads bounded, errors carried, cancellation waits."""
+"""Tests the real clock, entropy source and thread pool."""
 
 import threading
 import time
@@ -27,14 +27,14 @@ def test_results_and_errors_come_back():
 
 def test_at_most_the_limit_runs_at_once():
     lock = threading.Lock()
-    running = most = 0
+    running = peak = 0
     gate = threading.Event()
 
     def work(n):
-        nonlocal running, most
+        nonlocal running, peak
         with lock:
             running += 1
-            most = max(most, running)
+            peak = max(peak, running)
             if running == 3:
                 gate.set()
         assert gate.wait(5)
@@ -46,16 +46,16 @@ def test_at_most_the_limit_runs_at_once():
         threads = TrioThreads(3)
         results = []
 
-        async def one(n):
+        async def submit(n):
             results.append(await threads.run(work, n))
 
         async with trio.open_nursery() as nursery:
             for n in range(30):
-                nursery.start_soon(one, n)
+                nursery.start_soon(submit, n)
         assert sorted(results) == list(range(30))
 
     trio.run(main)
-    assert most == 3
+    assert peak == 3
 
 
 def test_cancellation_waits_for_the_call():

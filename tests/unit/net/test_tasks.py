@@ -1,4 +1,4 @@
-"""What fails within an operation is one error, whoever of its tasks met it."""
+"""Tests that failures of concurrent tasks are raised as a single error."""
 
 import pytest
 import trio
@@ -29,15 +29,15 @@ def test_one_failure_is_raised_as_it_is():
         failing(body=FsError(28))
 
 
-def test_of_several_a_final_one_is_told():
+def test_a_final_error_wins_over_retryable_ones():
     with pytest.raises(FsError):
         failing(Unavailable("down"), FsError(13), Unavailable("down"))
 
 
-def test_a_bug_stays_a_group_with_all_it_met():
-    with pytest.raises(ExceptionGroup) as met:
+def test_an_unexpected_error_stays_an_exception_group():
+    with pytest.raises(ExceptionGroup) as caught:
         failing(KeyError("x"))
-    assert isinstance(met.value.exceptions[0], KeyError)
+    assert isinstance(caught.value.exceptions[0], KeyError)
 
 
 def test_a_cancelled_caller_ends_even_if_a_task_failed_too():
@@ -57,14 +57,14 @@ def test_a_cancelled_caller_ends_even_if_a_task_failed_too():
     trio.run(main)
 
 
-def test_every_item_is_run_to_its_end_before_the_first_failure_is_told():
+def test_run_all_finishes_every_item_before_raising():
     ended = []
-    inside = most = 0
+    inside = peak = 0
 
     async def run(item):
-        nonlocal inside, most
+        nonlocal inside, peak
         inside += 1
-        most = max(most, inside)
+        peak = max(peak, inside)
         await trio.sleep(0.001 * item)
         inside -= 1
         ended.append(item)
@@ -72,10 +72,10 @@ def test_every_item_is_run_to_its_end_before_the_first_failure_is_told():
             raise Unavailable(f"item {item}")
 
     async def main():
-        with pytest.raises(Unavailable) as told:
+        with pytest.raises(Unavailable) as caught:
             await run_all(run, range(6), at_once=2)
-        assert str(told.value) == f"item {next(item for item in ended if item in {1, 3})}"
+        assert str(caught.value) == f"item {next(item for item in ended if item in {1, 3})}"
 
     trio.run(main)
     assert sorted(ended) == list(range(6))
-    assert most == 2
+    assert peak == 2

@@ -1,4 +1,4 @@
-"""Who is counted for what."""
+"""Tests how requests are attributed to methods, clients, users and directories."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ PEER = SimpleNamespace(peer=SimpleNamespace(name="mount"))
 
 
 def test_each_operation_counts_for_its_own_user_and_directory():
-    """Many travel in one request, of different users."""
+    """One request can carry the operations of several users."""
     usage = Usage()
     handlers = usage.wrap({"meta.mutate": lambda *_: None, "meta.lookup": lambda *_: None})
     ops = (

@@ -20,73 +20,75 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.state.state import GroupState
 
 BYTES_MAX = 6 << 20
-"""Of one replica: a collection travels in one frame."""
+"""Journal bytes per replica, limited so that all records fit in one frame."""
 MEMBER_BYTES_MAX = REPLAY_BYTES_MAX
-"""Of these, one member's: it leaves room for others, and each of its journals fits into a replay.
-Beyond either bound clients commit."""
+"""Journal bytes per member, so that others have space and each journal fits one replay.
+
+Above either limit, clients fall back to a commit.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class _Kept(NamedTuple):
+class _Entry(NamedTuple):
     record: JournalRecord
     member: str
     size: int
 
 
 class Records:
-    """Of one replica; `logged`: those that the log held when it was opened, by serial number."""
+    """One replica's journal records; `logged` has those recovered from the log, by serial."""
 
     def __init__(
         self, state: GroupState, writer: LogWriter, logged: Mapping[int, JournalRecord]
     ) -> None:
         self._state = state
         self._writer = writer
-        self._kept: dict[int, _Kept] = {}
+        self._entries: dict[int, _Entry] = {}
         self._bytes: Counter[str] = Counter()
-        """By member."""
+        """Journal bytes in use, by member."""
         self._serial = max(logged, default=0)
         for serial, record in logged.items():
-            self._enter(serial, _Kept(record, "", len(_encode(record))))
+            self._insert(serial, _Entry(record, "", len(_encode(record))))
 
     def by_serial(self) -> dict[int, JournalRecord]:
-        """Return all records."""
-        return {serial: kept.record for serial, kept in self._kept.items()}
+        """Return all journal records by serial number."""
+        return {serial: entry.record for serial, entry in self._entries.items()}
 
     def add(self, record: JournalRecord, member: str) -> None:
-        """Take a record in; it is durable with the log's next batch. Raises Unavailable: full."""
+        """Add a record, durable with the next log batch. Raises Unavailable if full."""
         size = len(_encode(record))
-        if not self._has_room(member, size):
+        if not self._has_space(member, size):
             self.sweep()
-            if not self._has_room(member, size):
+            if not self._has_space(member, size):
                 raise Unavailable(f"the journals of group {self._state.group} are full: commit")
         self._serial += 1
-        self._enter(self._serial, _Kept(record, member, size))
+        self._insert(self._serial, _Entry(record, member, size))
         self._writer.add(Record(Kind.JOURNAL, self._state.group, (self._serial, record)))
 
     def sweep(self) -> None:
         """Drop the records of journals that have ended."""
         state = self._state
-        judged: dict[JournalId, bool] = {}
+        still_open: dict[JournalId, bool] = {}
         ended = []
-        for serial, (record, _, _) in self._kept.items():
-            if record.at > state.applied:  # its journal may be yet to begin here
+        for serial, (record, _, _) in self._entries.items():
+            if record.at > state.applied:  # its journal may not have started here yet
                 continue
-            if record.journal not in judged:
-                judged[record.journal] = is_open(state, record.journal)
-            if not judged[record.journal]:
+            if record.journal not in still_open:
+                still_open[record.journal] = is_open(state, record.journal)
+            if not still_open[record.journal]:
                 ended.append(serial)
         if ended:
             for serial in ended:
-                kept = self._kept.pop(serial)
-                self._bytes[kept.member] -= kept.size
+                entry = self._entries.pop(serial)
+                self._bytes[entry.member] -= entry.size
             self._bytes = +self._bytes
             self._writer.add(Record(Kind.ENDED, state.group, tuple(ended)))
 
-    def _has_room(self, member: str, size: int) -> bool:
+    def _has_space(self, member: str, size: int) -> bool:
         used = self._bytes
         return used[member] + size <= MEMBER_BYTES_MAX and used.total() + size <= BYTES_MAX
 
-    def _enter(self, serial: int, kept: _Kept) -> None:
-        self._kept[serial] = kept
-        self._bytes[kept.member] += kept.size
+    def _insert(self, serial: int, entry: _Entry) -> None:
+        self._entries[serial] = entry
+        self._bytes[entry.member] += entry.size

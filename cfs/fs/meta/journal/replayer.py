@@ -1,11 +1,11 @@
-"""A shard's leader puts journal records into the log before anything could end their journals.
+"""Replays journal records into the Raft log before anything could end their journals.
 
-No record is durable without its leader's word, so a leader has all of its own term. Those of
-earlier terms it collects from a majority and replays, once; until then it takes no new ones, and
-whatever needs them waits (`replayed`).
+A record is durable only with the leader's acknowledgement, so a leader has all records of its own
+term. It collects those of earlier terms from a majority and replays them once. Until then it
+accepts no new records, and operations that depend on them wait (`replayed`).
 
-Invariant: from when a replay begins until the command that needed it is applied, or cannot be any
-more, no record of the sessions concerned is taken.
+Invariant: from the start of a replay until the command that needed it is applied, or can no longer
+be applied, no record of the affected sessions is accepted.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ _LOG = structlog.get_logger()
 
 EVERY_SESSION = 0
 LOOK_S = 1.0
-"""A journal that two looks find open is replayed: a client that lives commits far sooner."""
+"""Poll interval. A journal open at two polls is replayed; live clients commit sooner."""
 AGAIN_S = 0.1
-"""Before a replica that did not answer is asked for its records again."""
+"""Delay before asking an unresponsive replica for its records again."""
 COLLECT_S = 5.0
-"""A collection that takes longer is told, and what waits for it is refused for the moment."""
+"""After this long, a pending collection is logged and its waiters get Unavailable."""
 
 Ask = Callable[[int, Collect], Awaitable[Collected]]
-"""Ask a node, which may be this one, for its records."""
+"""Fetches the journal records of a node, which may be this one."""
 
 
 def ended_by(batch: Sequence[commands.Command]) -> int | None:
-    """Return the session whose journals these commands could end unreplayed; None: nobody's."""
+    """Return the session whose journals these commands could end unreplayed, or None."""
     sessions = set()
     for command in batch:
         match command:
@@ -58,35 +58,35 @@ def ended_by(batch: Sequence[commands.Command]) -> int | None:
 
 
 class Replayer:
-    """Of one shard, for one term of this node's leadership."""
+    """Replays one shard's journals during one leadership term."""
 
     def __init__(self, group: Group, propose: Callable[..., Awaitable[Any]]) -> None:
         self._group = group
         self._term = group.term
         self._propose = propose
-        self._barred: Counter[int] = Counter()
-        """Sessions whose records are not taken now, and for how many reasons."""
-        self._given_up: Counter[int] = Counter()
-        """Those of the reasons that nobody waits for any more: they may yet be applied."""
+        self._blocked: Counter[int] = Counter()
+        """Sessions whose new records are blocked, with a count of the blocks."""
+        self._abandoned: Counter[int] = Counter()
+        """Blocks held for abandoned commands, which may still be applied."""
         self._collected = trio.Event()
         if group.level < levels.JOURNALS:
             self._collected.set()
 
     def admits(self, record: JournalRecord) -> bool:
-        """Tell whether this leader can answer for a record now."""
+        """Return whether this leader can acknowledge a journal record now."""
         group = self._group
         return (
             self._collected.is_set()
             and group.term == self._term
             and group.machine.config_settled
-            and EVERY_SESSION not in self._barred
-            and record.journal.session not in self._barred
+            and EVERY_SESSION not in self._blocked
+            and record.journal.session not in self._blocked
             and journal.is_replayable(group.state, record)
         )
 
     @asynccontextmanager
     async def replayed(self, session: int = EVERY_SESSION) -> AsyncIterator[None]:
-        """Have every durable record of a session in the log, and take none meanwhile.
+        """Replay a session's durable records, and block new ones within the context.
 
         Raises Retryable.
         """
@@ -95,23 +95,23 @@ class Replayer:
                 await self._collected.wait()
         if not self._collected.is_set() or self._group.term != self._term:
             raise Unavailable(f"group {self._group.group} is collecting its journals", taken=False)
-        bar = Counter([session])
-        self._barred += bar
+        block = Counter([session])
+        self._blocked += block
         try:
             await self._replay(
                 r for r in self._records() if session in (EVERY_SESSION, r.journal.session)
             )
             yield
         except BaseException:
-            self._given_up += bar
+            self._abandoned += block
             raise
-        self._barred -= bar
+        self._blocked -= block
 
-    async def run(self, ask: Ask) -> None:
-        """Replay what earlier terms left, then what clients do not commit; until cancelled."""
+    async def run(self, fetch: Ask) -> None:
+        """Replay the records of earlier terms, then uncommitted journals, until cancelled."""
         while not self._collected.is_set():
             try:
-                await self._replay(await self._collect(ask))
+                await self._replay(await self._collect(fetch))
             except Retryable:
                 await trio.sleep(AGAIN_S)
             else:
@@ -120,11 +120,11 @@ class Replayer:
         while True:
             await trio.sleep(LOOK_S)
             before, seen = seen, {record.journal for record in self._records()}
-            with suppress(Retryable):  # at the next look
+            with suppress(Retryable):  # retried at the next poll
                 for session in sorted({old.session for old in before & seen}):
                     async with self.replayed(session):
                         pass
-                await self._lift_given_up()
+                await self._unblock_abandoned()
 
     def _records(self) -> Iterable[JournalRecord]:
         return self._group.journals.by_serial().values()
@@ -136,26 +136,26 @@ class Replayer:
                 raise Unavailable(f"inode {command.journal.ino}: {from_wire(result.error)}")
             _LOG.info("journal_replayed", ino=command.journal.ino, records=len(command.commits))
 
-    async def _lift_given_up(self) -> None:
-        if given_up := self._given_up.copy():
-            await self._propose()  # when this is applied, all before it is
-            self._given_up -= given_up
-            self._barred -= given_up
+    async def _unblock_abandoned(self) -> None:
+        if abandoned := self._abandoned.copy():
+            await self._propose()  # a barrier for all earlier proposals
+            self._abandoned -= abandoned
+            self._blocked -= abandoned
 
-    async def _collect(self, ask: Ask) -> list[JournalRecord]:
+    async def _collect(self, fetch: Ask) -> list[JournalRecord]:
         """Return the records of as many voters as an election needs: see `raft.election`."""
         group, config = self._group.group, self._group.config
         voters = sorted(voters_of(config))
-        answers: dict[int, Collected] = {}
+        replies: dict[int, Collected] = {}
 
         async def collect(node: int) -> None:
-            while node not in answers:
+            while node not in replies:
                 try:
-                    answers[node] = await ask(node, Collect(group=group, term=self._term))
+                    replies[node] = await fetch(node, Collect(group=group, term=self._term))
                 except CfsError:
                     await trio.sleep(AGAIN_S)
-            sure = joint_vote(config, {n: True for n, a in answers.items() if not a.doubtful})
-            if sure is Outcome.WON or unanimous(config, dict.fromkeys(answers, True)):
+            vote = joint_vote(config, {n: True for n, a in replies.items() if not a.doubtful})
+            if vote is Outcome.WON or unanimous(config, dict.fromkeys(replies, True)):
                 tasks.cancel_scope.cancel()
 
         async with open_tasks() as tasks:
@@ -164,9 +164,9 @@ class Replayer:
             while True:
                 await trio.sleep(COLLECT_S)
                 if self._group.config != config:
-                    raise Unavailable(f"group {group} has other voters by now")
+                    raise Unavailable(f"the voters of group {group} have changed")
                 _LOG.warning(
                     "journals_wait_for_voters", group=group, action="start these metadata nodes",
-                    missing=[node for node in voters if node not in answers],
+                    missing=[node for node in voters if node not in replies],
                 )  # fmt: skip
-        return [record for answer in answers.values() for record in answer.records]
+        return [record for reply in replies.values() for record in reply.records]

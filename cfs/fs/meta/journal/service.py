@@ -1,8 +1,8 @@
-"""The methods of journals, for every replica of a node, whether it leads or not.
+"""The journal RPC methods, served by leaders and followers alike.
 
-A follower takes any record of the member that sends it, since its state may be behind; the leader
-judges. Raft's terms fence records as they fence entries: a replica that has answered the collection
-of a term names that term or a later one from then on, so no earlier leader finds a majority.
+A follower's state may lag, so it accepts any record that belongs to the sender; the leader
+validates. Raft terms fence records as they fence entries. A replica that has answered a term's
+collection reports that term or a later one from then on, so no earlier leader finds a majority.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ from cfs.net.handlers import Context, Handler
 from cfs.net.tasks import run_all
 
 LOOK_S = 0.3
-"""Between two looks for records to drop, and for doubts to end."""
+"""How often to drop obsolete records and check on recovering replicas."""
 
 
 class JournalService:
-    """Of one node."""
+    """Serves the journal methods for all replicas on one node."""
 
-    def __init__(self, host: Host, led: Callable[[int], LedShard], belongs: Belongs) -> None:
+    def __init__(self, host: Host, leader_of: Callable[[int], LedShard], belongs: Belongs) -> None:
         self._host = host
-        self._led = led
+        self._leader_of = leader_of
         self._belongs = belongs
         self.kept_count = 0
-        """Records taken since the start."""
+        """The number of journal records accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
-            "meta.journal": self._keep,
+            "meta.journal": self._store,
             "meta.collect": self._collect,
             "meta.replay": self._replay,
         }
 
     async def run(self, leaders: Leaders) -> None:
-        """Drop records that count no more, and end doubts; until cancelled."""
+        """Drop obsolete records and finish replicas' recovery, until cancelled."""
 
-        async def end_doubt(group: Group) -> None:
-            """Have the leader replay all: then no record counts that this replica has lost."""
+        async def finish_recovery(group: Group) -> None:
+            """Ask the leader to replay all journals, so that this replica's losses are moot."""
             request = ReplayAll(shard=shard_of_group(GroupId(group.group)), term=group.term)
             await leaders.call(group.group, "meta.replay", request, timeout_s=CALL_S)
             group.end_doubt()
@@ -57,13 +57,13 @@ class JournalService:
         while True:
             await trio.sleep(LOOK_S)
             groups = [g for g in self._host.groups.values() if g.has_journals and not g.paused]
-            with suppress(CfsError):  # at the next look
+            with suppress(CfsError):  # retried at the next poll
                 for group in groups:
                     group.journals.sweep()
                 if caught_up := [g for g in groups if g.doubtful and not g.machine.doubtful]:
-                    await run_all(end_doubt, caught_up)
+                    await run_all(finish_recovery, caught_up)
 
-    def _keep(
+    def _store(
         self, context: Context, record: JournalRecord, _payload: Any
     ) -> Awaitable[RecordKept]:
         journal.check(record)
@@ -74,40 +74,40 @@ class JournalService:
         session = record.journal.session
         voters: tuple[int, ...] = ()
         if group.is_leader:
-            led = self._led(shard)
-            led.table.known(session, peer)
-            if led.freezer.epoch or not led.replayer.admits(record):
-                raise Unavailable(f"shard {shard} takes no record of this journal now: commit")
+            leader = self._leader_of(shard)
+            leader.table.known(session, peer)
+            if leader.freezer.epoch or not leader.replayer.admits(record):
+                raise Unavailable(f"shard {shard} accepts no record of this journal now: commit")
             voters = group.config.voters
         else:
             belongs = self._belongs(session, str(peer.role), peer.name)
-            known = read.session(group.state, session) if belongs else None
-            if known is None or known.name != peer.name:
+            owner = read.session(group.state, session) if belongs else None
+            if owner is None or owner.name != peer.name:
                 raise not_owned(session, peer)
         group.journals.add(record, peer.name)
         self.kept_count += 1
-        self._host.writer.submit()  # the disk works while the task that waits for it is made
+        self._host.writer.submit()  # start the write before the waiting task is created
         return self._once_written(RecordKept(term=group.term, voters=voters))
 
-    async def _once_written(self, answer: RecordKept) -> RecordKept:
+    async def _once_written(self, reply: RecordKept) -> RecordKept:
         await self._host.writer.written()
-        return answer
+        return reply
 
     async def _collect(self, _context: Context, request: Collect, _payload: Any) -> Collected:
         group = self._group(request.group)
         if group.term < request.term:
             raise Unavailable(f"group {request.group} is not in term {request.term} here yet")
         records = tuple(group.journals.by_serial().values())
-        answer = Collected(records=records, doubtful=group.doubtful)
-        await self._host.writer.written()  # the term: a restart must not go back behind it
-        return answer
+        reply = Collected(records=records, doubtful=group.doubtful)
+        await self._host.writer.written()  # the term must survive a restart
+        return reply
 
     async def _replay(self, _context: Context, request: ReplayAll, _payload: Any) -> Empty:
-        led = self._led(request.shard)
-        if led.term < request.term:
+        leader = self._leader_of(request.shard)
+        if leader.term < request.term:
             raise Unavailable(f"shard {request.shard} has a later leader")
-        await led.group.read_barrier()
-        async with led.replayer.replayed():
+        await leader.group.read_barrier()
+        async with leader.replayer.replayed():
             return Empty()
 
     def _group(self, number: int) -> Group:

@@ -1,9 +1,9 @@
-"""Who may do what with an inode right now.
+"""Concurrency control on a shard leader: leases, file locks and latches.
 
-leases      which session may trust what it has read
-recalls     taking leases away
-latch       who works on a name or an inode, inside one leader's process
-lock_queue  who waits for file locks
-lock_graph  circles of file locks through several shards
-holders     who holds what, for `cfs explain`
+leases      the table of sessions and their READ leases and OPEN pins
+recalls     recalls leases from clients
+latch       in-process locks on directory entries and inodes
+lock_queue  wait queues for file locks
+lock_graph  detects file lock deadlocks across shards
+holders     lists an inode's leases and locks for `cfs explain`
 """

@@ -1,4 +1,4 @@
-"""Who holds what on an inode, and what a read of it would wait for: for `cfs explain`."""
+"""Lists an inode's leases and locks, and anything blocking a read, for `cfs explain`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from cfs.core.meta import file_locks, read
 from cfs.fs.meta.shard.led import LedShard
 
 
-def holders(led: LedShard, ino: int) -> GetHoldersReply:
-    """Answer from a led shard's state and leases."""
-    state, table = led.group.state, led.table
+def holders(leader: LedShard, ino: int) -> GetHoldersReply:
+    """Return the sessions that hold leases or locks on an inode, and the reasons to wait."""
+    state, table = leader.group.state, leader.table
     held: dict[int, list[str]] = {}
     for session in table.readers(ino, 0):
         held.setdefault(session, []).append("READ lease")
@@ -24,18 +24,20 @@ def holders(led: LedShard, ino: int) -> GetHoldersReply:
     for flock in (False, True):
         kind = "flock" if flock else "POSIX lock"
         for lock in file_locks.holders(state, ino, flock=flock):
-            said = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
-            held.setdefault(lock.session, []).append(said)
+            description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
+            held.setdefault(lock.session, []).append(description)
     names = {s: record.name for s, record in read.sessions(state).items() if s in held}
     if writer is not None:
         name = names.get(writer, f"session {writer}")
-        waits.append(f"{name} holds the WRITE lease: others wait until it has stored what it wrote")
+        waits.append(f"{name} holds the WRITE lease: others wait until it has flushed its writes")
     if locked := read.locked(state, ino):
-        waits.append(f"transaction {locked[0].hex()[:16]} is under way (shard {locked[1]} drives)")
+        waits.append(
+            f"transaction {locked[0].hex()[:16]} is in progress (coordinated by shard {locked[1]})"
+        )
     waits += [
         f"a lease of {names.get(session, session)} is being recalled"
         for session in held
-        if led.recalls.running(session, ino)
+        if leader.recalls.running(session, ino)
     ]
     now = trio.current_time()
     return GetHoldersReply(
@@ -43,10 +45,10 @@ def holders(led: LedShard, ino: int) -> GetHoldersReply:
             HolderInfo(
                 session=session,
                 name=names.get(session, ""),
-                holds=", ".join(what),
+                holds=", ".join(descriptions),
                 silent_s=now - entry.renewed_at if (entry := table.sessions.get(session)) else -1.0,
             )
-            for session, what in sorted(held.items())
+            for session, descriptions in sorted(held.items())
         ),
         waits=tuple(waits),
     )

@@ -1,10 +1,9 @@
-"""Latches: who may work on a name or an inode right now, inside one shard leader's process.
+"""Latches: in-process locks on directory entries and inodes in a shard leader.
 
-An operation takes its names first (exclusive), then its inodes (shared; exclusive to acquire a
-write lease), each set in sorted order: names before inodes, everywhere, so no two operations wait
-for one another in a ring. Waiters of one key are served first come, first served. Latches are
-memory only: a new leader starts with none, because nothing proposed by the old one is still
-between its checks and the log.
+An operation latches its entries first (exclusive), then its inodes (shared, or exclusive to acquire
+a write lease), each set in sorted order. This global order prevents deadlock. Waiters for a key are
+served in FIFO order. Latches exist only in memory. A new leader starts with none, because no
+proposal of the old leader is still between its checks and the log.
 """
 
 from __future__ import annotations
@@ -19,12 +18,12 @@ Key = tuple[Any, ...]
 
 
 def name_key(parent: int, name: bytes) -> Key:
-    """Give the latch key of a directory entry."""
+    """Return the latch key of a directory entry."""
     return ("n", parent, name)
 
 
 def ino_key(ino: int) -> Key:
-    """Give the latch key of an inode."""
+    """Return the latch key of an inode."""
     return ("o", ino)
 
 
@@ -47,7 +46,7 @@ class Latches:
         self._latches: dict[Key, _Latch] = {}
 
     def try_take(self, keys: Mapping[Key, bool]) -> bool:
-        """Take all `keys` (key to exclusive) at once if none must be waited for, else none."""
+        """Take all latches (key to exclusive flag) without waiting, or none of them."""
         for key, exclusive in keys.items():
             latch = self._latches.get(key)
             if latch and (latch.waiters or not latch.admits(exclusive=exclusive)):
@@ -70,7 +69,7 @@ class Latches:
             raise
 
     def release(self, keys: Iterable[Key]) -> None:
-        """Let go of `keys`, each taken once by the caller."""
+        """Release latches that the caller has each taken once."""
         for key in keys:
             latch = self._latches[key]
             latch.holders -= 1
@@ -86,7 +85,7 @@ class Latches:
         waiter = (exclusive, trio.Event())
         latch.waiters.append(waiter)
         try:
-            await waiter[1].wait()  # whoever lets go hands the latch over before setting this
+            await waiter[1].wait()  # the latch is handed over before the event is set
         except BaseException:
             if waiter[1].is_set():
                 self.release([key])

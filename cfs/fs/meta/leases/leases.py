@@ -1,15 +1,15 @@
-"""The lease table of one shard leader: which session may trust what it has read.
+"""A shard leader's lease table: which sessions may cache which inodes.
 
-READ leases and OPEN pins are volatile and live here; WRITE leases are replicated and live in the
-shard's state. A session's trust ends `TERM_MS` after it *sent* its last acknowledged renewal, which
-is earlier than `TERM_MS` after the leader received it: what the leader waits for is always later
-than what the client trusts.
+READ leases and OPEN pins are volatile and live here; WRITE leases are replicated in the shard's
+state. A client stops trusting its leases `TERM_MS` after it *sent* its last acknowledged renewal.
+The leader counts from when it *received* that renewal, so it always waits longer than the client
+trusts.
 
-A session is one member's: who opened it with this leader, by role and name. What anybody else says
-in its name is refused.
+A session belongs to the member (role and name) that opened it with this leader. Requests for it
+from any other member are refused.
 
-While an operation is about to change an inode, the inode is *pending*: no other session is
-granted a lease on it, so nothing is handed out between the recall and the change.
+While an operation is about to change an inode, the inode is *pending*: no other session is granted
+a lease on it, so none is granted between the recall and the change.
 """
 
 from __future__ import annotations
@@ -23,18 +23,21 @@ from cfs.core.errors import Refused, SessionExpired, SessionUnknown
 from cfs.net.rpc import Peer
 
 TERM_MS = 3000
-"""Lease term. It runs from a dead leader's last beat plus its lease of 0.75 s (`grace_ends`), and
-sessions have 2 s after an election (<= 2.2 s): mutations pause less than 5 s either way."""
+"""Lease duration.
+
+After a leader dies, it counts from the last heartbeat plus the 0.75 s leader lease (`grace_ends`),
+and sessions get 2 s after an election (<= 2.2 s). Either way mutations pause for less than 5 s.
+"""
 MARGIN_MS = 250
-"""Waited on top of the term, for clocks that drift."""
+"""Extra wait after a lease term, to allow for clock drift."""
 REASSERT_MS = 2000
-"""A new leader gives sessions at least so long to reassert: they renew every third of a term."""
+"""Minimum time to reassert leases with a new leader; clients renew three times a term."""
 FORGET_S = 60.0
 """A session silent for this long is expired even if nothing conflicts with it."""
 
 
 class Session:
-    """What the leader knows of one client's session in this shard."""
+    """The leader's volatile state for one client session in this shard."""
 
     __slots__ = (
         "doomed", "opened", "owner", "peer", "read", "reconnected", "renewed_at", "session",
@@ -51,24 +54,26 @@ class Session:
         self.reconnected = trio.Event()
 
     def hear(self, peer: Peer) -> None:
-        """Take a message over `peer` for the session's own. Raises Refused when it is another's."""
+        """Bind the session to the connection `peer`. Raises Refused for another member."""
         if peer is not self.peer:
             if (peer.role, peer.name) != self.owner:
                 raise not_owned(self.session, peer)
             self.peer = peer
 
     def trusted_until(self) -> float:
-        """Give the trio time after which the client has stopped trusting its leases."""
+        """Return the trio time by which the client has stopped trusting its leases."""
         return self.renewed_at + (TERM_MS + MARGIN_MS) / 1000
 
 
 def not_owned(session: int, peer: Peer) -> Refused:
-    """Build the refusal of who speaks in another's name."""
-    return Refused(f"session {session} is not of {peer.role} {peer.name}", foreign_session=True)
+    """Return the error for a request that uses another member's session."""
+    return Refused(
+        f"session {session} does not belong to {peer.role} {peer.name}", foreign_session=True
+    )
 
 
 def grace_ends(now: float, others_over: float) -> float:
-    """Give when sessions that do not reassert hold nothing volatile any more, in trio time.
+    """Return the trio time at which volatile leases that are not reasserted have expired.
 
     Every renewal was answered under a leader's lease, so none later than `others_over`, when all
     earlier leaders' leases had ended; the election has used up a part of the term since.
@@ -83,23 +88,23 @@ class LeaseTable:
     def __init__(self) -> None:
         self.sessions: dict[int, Session] = {}
         self.unasserted: set[int] = set()
-        """Sessions of the old leader that have not said yet what they hold."""
+        """The previous leader's sessions that have not yet reasserted their leases."""
         self.asserted = trio.Event()
         self._readers: dict[int, tuple[int, ...]] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
-        """Mostly of one session: 48 bytes an inode, where a set takes 216."""
+        """Sessions by pinned inode; usually one, for which a tuple takes 48 bytes and a set 216."""
         self._pending: dict[int, list[int]] = {}
 
     # --- sessions
 
     def known(self, session: int, peer: Peer) -> Session:
-        """Find a session that is open here.
+        """Return a session that is open with this leader.
 
-        Raises SessionUnknown, SessionExpired, Refused (it is another's).
+        Raises SessionUnknown, SessionExpired, or Refused if it belongs to another member.
         """
         entry = self.sessions.get(session)
         if entry is None:
-            message = f"session {session} is not open with this leader; open it, then again"
+            message = f"session {session} is not open with this leader; open it, then retry"
             raise SessionUnknown(message)
         entry.hear(peer)
         if entry.doomed:
@@ -107,7 +112,7 @@ class LeaseTable:
         return entry
 
     def open(self, session: int, peer: Peer, held: Iterable[Held]) -> Session:
-        """Enter a session, or connect it again; `held` counts only for one not known yet."""
+        """Register or reconnect a session; `held` applies only to a new one."""
         entry = self.sessions.get(session)
         if entry is None:
             entry = self.sessions[session] = Session(session, peer, trio.current_time())
@@ -121,19 +126,19 @@ class LeaseTable:
         return entry
 
     def give_time(self, seconds: float) -> None:
-        """Have all leases last longer: this leader was stopped, so nobody could renew."""
+        """Extend all leases by the time this leader was suspended and could not renew them."""
         for entry in self.sessions.values():
             entry.renewed_at = min(entry.renewed_at + seconds, trio.current_time())
 
     def settle(self, session: int) -> None:
-        """Note that nothing more is to be learnt of what `session` holds."""
+        """Stop waiting for `session` to reassert its leases."""
         if session in self.unasserted:
             self.unasserted.discard(session)
             self.asserted.set()
             self.asserted = trio.Event()
 
     def forget(self, session: int) -> set[int]:
-        """Drop a session and all it holds; give the inodes it had open."""
+        """Drop a session and its leases; return the inodes that it had open."""
         self.settle(session)
         entry = self.sessions.pop(session, None)
         if entry is None:
@@ -148,17 +153,17 @@ class LeaseTable:
     # --- leases
 
     def grant(self, entry: Session, ino: int, modes: int) -> int:
-        """Grant what may be granted of `modes`; give all volatile modes held then."""
+        """Grant as many of `modes` as possible; return the session's volatile modes."""
         free = all(s == entry.session for s in self._pending.get(ino, ()))
         granted = modes & (Lease.OPEN | Lease.READ if free else Lease.OPEN)
         if granted:
             self._add(entry, ino, granted)
-        # a READ lease that is about to be recalled is not named any more, though still held
+        # A READ lease that is about to be recalled is still held, but no longer reported.
         held = Lease.READ if free and ino in entry.read else Lease.NONE
         return held | (Lease.OPEN if ino in entry.opened else Lease.NONE)
 
     def drop(self, entry: Session, ino: int, modes: int) -> None:
-        """Take modes away; not held is not an error."""
+        """Remove lease modes from a session, ignoring those that it does not hold."""
         self._remove(entry, ino, modes)
 
     def readers(self, ino: int, but: int) -> list[int]:
@@ -174,12 +179,12 @@ class LeaseTable:
         return list(self._openers.get(ino, ()))
 
     def free(self, ino: int, session: int) -> bool:
-        """Tell whether no other session reads the inode, or is about to change it."""
+        """Return whether no other session holds READ on the inode or is about to change it."""
         others = self._pending.get(ino, ())
         return not self.readers(ino, session) and all(s == session for s in others)
 
     def opened(self, ino: int) -> bool:
-        """Tell whether any session pins the inode."""
+        """Return whether any session pins the inode."""
         return ino in self._openers
 
     def mark_pending(self, session: int, inos: Iterable[int]) -> None:

@@ -1,12 +1,12 @@
-"""Finds circles of POSIX locks that pass through several shards.
+"""Detects POSIX lock deadlocks that span several shards.
 
-Every second each leader with requests that have waited for a second tells shard 0's leader who
-waits for whom (`meta.lockgraph`), and hears which of its waits must end with EDEADLK. An edge
-counts once two reports in a row have named it, and a circle only if all its edges were seen over
-one common moment: what has changed meanwhile does not look like a circle. The wait with the largest
-session and ticket ends. So such a circle is broken within about four seconds while shard 0 has a
-leader; circles within one shard are refused at once by `lock_queue`. More than `EDGES_MAX` waits of
-one shard are not looked at.
+Every second, each leader with requests that have waited a second sends its wait-for edges to shard
+0's leader (`meta.lockgraph`), which replies with the waits that must fail with EDEADLK. An edge
+counts once it appears in two consecutive reports, and a cycle only if all its edges existed at a
+common time, which prevents false positives from stale edges. The victim is the wait with the
+largest session and ticket. A deadlock is thus broken within about four seconds while shard 0 has a
+leader. `lock_queue` refuses cycles within one shard immediately. Waits beyond `EDGES_MAX` per shard
+are ignored.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Wait = tuple[int, int]
 
 
 class _Report:
-    """What one shard said twice in a row."""
+    """A shard's latest wait-for edges, and those that its previous report also had."""
 
     __slots__ = ("edges", "lasting", "since", "until")
 
@@ -43,13 +43,13 @@ class _Report:
 
 
 class Circles:
-    """The reports, at shard 0's leader."""
+    """The cluster-wide deadlock detector, which runs on shard 0's leader."""
 
     def __init__(self) -> None:
         self._reports: dict[int, _Report] = {}
 
     def report(self, request: LockGraph) -> LockGraphReply:
-        """Take a shard's waits in; give those of them that close a circle."""
+        """Record a shard's wait-for edges and return its deadlock victims."""
         now = trio.current_time()
         fresh = _Report(_flat(request.edges), now)
         before = self._reports.get(request.shard)
@@ -64,7 +64,7 @@ class Circles:
         return LockGraphReply(victims=tuple(v for v in victims if v in mine))
 
     def _victims(self) -> set[Wait]:
-        """Give the largest wait of every circle found."""
+        """Return the wait with the largest session and ticket in each cycle."""
         graph: dict[Owner, list[tuple[Wait, Owner, _Report]]] = {}
         for report in self._reports.values():
             for wait, owner, holder in report.lasting:
@@ -78,7 +78,7 @@ class Circles:
 
 
 async def look(shard: int, queue: LockQueue, leaders: Leaders) -> None:
-    """Report a shard's waits to shard 0's leader, and end those that close a circle."""
+    """Report a shard's lock waits to shard 0's leader and fail the deadlock victims."""
     edges = queue.edges(WAITED_S)
     if not edges:
         return
@@ -100,27 +100,27 @@ def _walk(
     done: set[Owner],
     victims: set[Wait],
 ) -> None:
-    """Search depth-first from an owner; every edge is followed once."""
+    """Search depth-first for cycles from a lock owner, following each edge once."""
     path: list[Owner] = [start]
     waits: list[tuple[Wait, _Report]] = []
-    ahead = [iter(graph[start])]
-    while ahead:
-        found = next(ahead[-1], None)
-        if found is None:
+    stack = [iter(graph[start])]
+    while stack:
+        edge = next(stack[-1], None)
+        if edge is None:
             done.add(path.pop())
-            ahead.pop()
+            stack.pop()
             if waits:
                 waits.pop()
             continue
-        wait, holder, report = found
+        wait, holder, report = edge
         if holder in path:
-            circle = [*waits[path.index(holder) :], (wait, report)]
-            if max(r.since for _, r in circle) <= min(r.until for _, r in circle):
-                victims.add(max(w for w, _ in circle))
+            cycle = [*waits[path.index(holder) :], (wait, report)]
+            if max(r.since for _, r in cycle) <= min(r.until for _, r in cycle):
+                victims.add(max(w for w, _ in cycle))
         elif holder in graph and holder not in done:
             path.append(holder)
             waits.append((wait, report))
-            ahead.append(iter(graph[holder]))
+            stack.append(iter(graph[holder]))
 
 
 def _flat(edges: tuple[LockEdge, ...]) -> dict[tuple[Wait, Owner, Owner], None]:

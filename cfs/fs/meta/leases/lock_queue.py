@@ -1,17 +1,18 @@
-"""Who waits for file locks at a shard's leader: first come, first served, and no circle.
+"""FIFO wait queues for file locks on a shard leader, with deadlock detection.
 
-Nothing here is replicated. A waiter asks (`meta.lockwait`), is told after a while in any case, and
-asks again; it keeps its place meanwhile, and for a few seconds after its client was last heard. How
-long it has waited travels with it, so a new leader builds the same order. Told that its turn has
-come, the client takes the lock by a numbered operation; until then the place reserves it.
+Nothing here is replicated. A waiter long-polls with `meta.lockwait`. It keeps its queue position
+between polls, for a few seconds after the last contact. Each poll carries the time already waited,
+so a new leader rebuilds the same order. When its turn comes, the client takes the lock with a
+numbered operation; until then its position reserves the lock.
 
-A waiter's turn has come when no lock of another owner is in its way, and nobody who waits longer
-wants what conflicts; but one who waits, through others, for this very owner's locks does not count:
-it could not go first. So only locks that are held can close a circle, and a circle of POSIX locks
-is refused with EDEADLK. Circles through several shards are found by `lock_graph`.
+It is a waiter's turn when no other owner holds a conflicting lock and no earlier waiter requests
+one. An earlier waiter that transitively waits for this owner's locks is ignored, since it could not
+go first. So only held locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK.
+`lock_graph` finds cycles across shards.
 
-A session in the way that has stopped renewing is expired: its locks go with it. A client that holds
-WRITE on the file may have granted locks itself: the lease is recalled before the line counts.
+A blocking session that has stopped renewing is expired, which releases its locks. A client with
+WRITE on the file may have granted locks locally, so that lease is recalled before the queue
+applies.
 """
 
 from __future__ import annotations
@@ -42,21 +43,21 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
 
 POLL_S = 2.0
-"""A waiter is answered after that: well within one attempt of a client."""
+"""Long-poll duration of a lock wait, well below the client's timeout per attempt."""
 LOOK_S = 0.5
-"""How often a waiter looks whether a session in its way has died, or a place before it lapsed."""
+"""How often a waiter checks for dead lock holders and expired queue positions."""
 PLACE_S = 3.0
-"""A place is kept that long after its client was answered or lost."""
+"""How long a waiter keeps its queue position after its last poll."""
 WAITERS_MAX = 16_384
-"""Waiters of one shard; the next is refused with ENOLCK."""
+"""Limit on lock waiters per shard; further ones get ENOLCK."""
 GRAPH_MAX = 10_000
-"""Owners looked at in one search for a circle."""
+"""Maximum number of lock owners visited in one deadlock search."""
 
 Key = tuple[int, bool, int]
 
 
 class Waiter:
-    """One blocking request."""
+    """One blocking lock request."""
 
     __slots__ = (
         "asking", "deadlocked", "end", "event", "flock", "ino", "kind", "leave_at", "owner",
@@ -76,29 +77,29 @@ class Waiter:
         self.leave_at = now + PLACE_S
         self.asking = 0
         self.deadlocked = False
-        self.told = False
-        """Whoever kept locks on the file to itself has told them since this one waits."""
+        self.recalled = False
+        """Whether the file's WRITE lease was recalled, publishing client-local locks."""
         self.event = trio.Event()
 
     @property
     def key(self) -> Key:
-        """Name the owner."""
+        """The key that identifies the lock owner."""
         return self.session, self.flock, self.owner
 
     @property
     def wish(self) -> LockHolder:
-        """Give the lock that is waited for."""
+        """The requested lock."""
         return LockHolder(
             session=self.session, owner=self.owner, start=self.start, end=self.end, kind=self.kind,
             pid=0, flock=self.flock,
         )  # fmt: skip
 
     def lapsed(self, now: float) -> bool:
-        """Tell whether the place is not kept any more."""
+        """Return whether the waiter's queue position has expired."""
         return not self.asking and self.leave_at <= now
 
     def conflicts(self, other: Waiter | Lock) -> bool:
-        """Tell whether two wishes of different owners exclude each other."""
+        """Return whether this request conflicts with another owner's request."""
         return (
             self.flock == other.flock
             and self.start <= other.end
@@ -108,7 +109,7 @@ class Waiter:
 
 
 class LockQueue:
-    """All who wait in one led shard."""
+    """The file lock waiters of one shard leader."""
 
     def __init__(self, *, group: Group, table: LeaseTable, recalls: Recalls) -> None:
         self._group = group
@@ -123,7 +124,7 @@ class LockQueue:
     # --- waiting
 
     async def wait(self, request: LockWait) -> LockWaitReply:
-        """Answer `meta.lockwait`; see `LockWait`. Cancelled: the place lapses in a while."""
+        """Serve `meta.lockwait`. If it is cancelled, the queue position expires later."""
         if not self._group.readable():
             await self._group.read_barrier()
         waiter = self._find(request)
@@ -133,34 +134,34 @@ class LockQueue:
                 self.changed(waiter.ino)
             return LockWaitReply(granted=False)
         if waiter is None:
-            waiter = self._enter(request)
+            waiter = self._enqueue(request)
         waiter.asking += 1
         try:
-            granted = await self._turn(waiter, trio.current_time() + POLL_S)
+            granted = await self._wait_turn(waiter, trio.current_time() + POLL_S)
         finally:
             waiter.asking -= 1
             waiter.leave_at = trio.current_time() + PLACE_S
         return LockWaitReply(granted=granted)
 
-    async def _turn(self, waiter: Waiter, until: float) -> bool:
+    async def _wait_turn(self, waiter: Waiter, until: float) -> bool:
         while True:
             if not self._group.is_leader or self._group.term != self._term:
-                raise NotLeader("the shard changed hands", leader=self._group.leader)
+                raise NotLeader("the shard's leader changed", leader=self._group.leader)
             if trio.current_time() >= self._sweep_at:
                 self.sweep()
-            if not waiter.told:
+            if not waiter.recalled:
                 await self._recalls.recall((waiter.ino,), but=waiter.session, keep=Lease.READ)
-                waiter.told = True  # from now on nobody is alone with the file
+                waiter.recalled = True  # from now on no client grants locks locally
                 continue
             holders = list(self._holders(waiter))
             if not holders and not self._is_behind(waiter):
                 return True
             if waiter.deadlocked or (
-                not waiter.flock and self._leads(waiter.key, waiter.key, queued=False)
+                not waiter.flock and self._waits_for(waiter.key, waiter.key, queued=False)
             ):
                 self._remove(waiter)
                 self.changed(waiter.ino)
-                raise FsError(errno.EDEADLK, "each waits for a lock of the next, in a circle")
+                raise FsError(errno.EDEADLK, "waiting for this lock would cause a deadlock")
             if await self._expire_dead(holders):
                 continue
             now = trio.current_time()
@@ -172,38 +173,38 @@ class LockQueue:
                 await waiter.event.wait()
 
     def in_the_way(self, request: GetLock) -> LockHolder | None:
-        """Answer `GetLock`, from what is on record."""
+        """Return the first known lock that conflicts with a `GetLock` request."""
         state, ino, session = self._group.state, request.ino, request.session
         if not request.others:
-            found = read.locks_in_the_way(
+            conflicts = read.locks_in_the_way(
                 state, ino, session, request.owner, request.start, request.end, request.kind,
                 flock=request.flock,
             )  # fmt: skip
-            return next(found, None)
+            return next(conflicts, None)
         now = trio.current_time()
-        wished = (
+        requested = (
             w.wish for w in self._queues.get(ino, ()) if w.session != session and not w.lapsed(now)
         )
-        return next(itertools.chain(read.locks_of_others(state, ino, session), wished), None)
+        return next(itertools.chain(read.locks_of_others(state, ino, session), requested), None)
 
-    # --- what the operations of clients mean for those who wait
+    # --- effects of client operations on waiters
 
     def in_order(self, session: int, ops: Sequence[Any]) -> Sequence[Any]:
-        """Mark locks that would overtake somebody, so that they are refused."""
+        """Mark lock operations that would jump the queue, so that they are refused."""
         if not self._queues:
             return ops
         return tuple(
             msgspec.structs.replace(op, yields=True)
-            if _takes(op) and self._overtakes(session, op)
+            if _acquires(op) and self._overtakes(session, op)
             else op
             for op in ops
         )
 
     async def make_way(self, session: int, ops: Iterable[Any]) -> None:
-        """Expire dead sessions whose locks stand in the way of what is asked."""
+        """Expire dead sessions whose locks conflict with the lock operations in `ops`."""
         state = self._group.state
         for op in ops:
-            if _takes(op):
+            if _acquires(op):
                 await self._expire_dead(
                     read.locks_in_the_way(
                         state, op.ino, session, op.owner, op.start, op.end, op.kind, flock=op.flock
@@ -211,7 +212,7 @@ class LockQueue:
                 )
 
     def applied(self, session: int, op: Lock) -> None:
-        """Take in that a lock was taken or given up: whoever can go on now is told."""
+        """Update the queue after a lock or unlock, and wake waiters that can proceed."""
         queue = self._queues.get(op.ino)
         if not queue:
             return
@@ -224,24 +225,24 @@ class LockQueue:
         self.changed(op.ino)
 
     def changed(self, ino: int | None = None) -> None:
-        """Tell those whose turn has come, on one file or on all."""
-        for one in list(self._queues) if ino is None else (ino,):
-            for waiter in self._queues.get(one, ()):
+        """Wake the waiters whose turn has come, on one file or on all files."""
+        for file_ino in list(self._queues) if ino is None else (ino,):
+            for waiter in self._queues.get(file_ino, ()):
                 if waiter.asking and not self._is_held(waiter) and not self._is_behind(waiter):
                     waiter.event.set()
 
     def sweep(self) -> None:
-        """Drop the places that have lapsed."""
+        """Remove waiters whose queue positions have expired."""
         now = trio.current_time()
         self._sweep_at = now + LOOK_S / 2
         lapsed = [w for queue in self._queues.values() for w in queue if w.lapsed(now)]
         for waiter in lapsed:
             self._remove(waiter)
 
-    # --- circles through several shards
+    # --- deadlocks across shards
 
     def edges(self, waited_s: float) -> tuple[LockEdge, ...]:
-        """List who waits for whom, of POSIX owners that have waited for so long."""
+        """Return the wait-for edges of POSIX lock waits that are at least `waited_s` old."""
         horizon = trio.current_time() - waited_s
         return tuple(
             LockEdge(
@@ -256,7 +257,7 @@ class LockQueue:
         )
 
     def refuse(self, victims: Iterable[tuple[int, int]]) -> None:
-        """Let these waits, by session and ticket, end with EDEADLK."""
+        """Fail these waits, identified by session and ticket, with EDEADLK."""
         chosen = set(victims)
         for queue in self._queues.values():
             for waiter in queue:
@@ -264,7 +265,7 @@ class LockQueue:
                     waiter.deadlocked = True
                     waiter.event.set()
 
-    # --- inside
+    # --- private
 
     def _find(self, request: LockWait) -> Waiter | None:
         for waiter in self._queues.get(request.ino, ()):
@@ -272,7 +273,7 @@ class LockQueue:
                 return waiter
         return None
 
-    def _enter(self, request: LockWait) -> Waiter:
+    def _enqueue(self, request: LockWait) -> Waiter:
         if self._count >= WAITERS_MAX:
             self.sweep()
         if self._count >= WAITERS_MAX:
@@ -314,10 +315,15 @@ class LockQueue:
                 yield other
 
     def _is_behind(self, waiter: Waiter) -> bool:
-        return any(not self._leads(w.key, waiter.key, queued=True) for w in self._earlier(waiter))
+        return any(
+            not self._waits_for(w.key, waiter.key, queued=True) for w in self._earlier(waiter)
+        )
 
     def _overtakes(self, session: int, op: Lock) -> bool:
-        """Tell whether somebody goes first: a longer waiter; before a try, one whose turn it is."""
+        """Return whether a lock operation would jump ahead of a conflicting waiter.
+
+        A non-blocking attempt yields only to a waiter that no held lock blocks.
+        """
         now = trio.current_time()
         key = (session, op.flock, op.owner)
         for waiter in self._queues.get(op.ino, ()):
@@ -327,16 +333,17 @@ class LockQueue:
                 continue
             if waiter.lapsed(now) or not waiter.conflicts(op):
                 continue
-            if self._leads(waiter.key, key, queued=True):
+            if self._waits_for(waiter.key, key, queued=True):
                 continue
             if op.waits or not self._is_held(waiter):
                 return True
         return False
 
-    def _leads(self, start: Key, goal: Key, *, queued: bool) -> bool:
-        """Tell whether an owner waits for another, through locks held and (`queued`) through line.
+    def _waits_for(self, start: Key, goal: Key, *, queued: bool) -> bool:
+        """Return whether owner `start` transitively waits for owner `goal`.
 
-        A search that grows too large says no: a circle is found when somebody next asks.
+        Follows held locks and, with `queued`, earlier waiters. A search that grows too large
+        returns False; a later poll finds the cycle.
         """
         seen = {start}
         stack = [start]
@@ -356,7 +363,7 @@ class LockQueue:
         return False
 
     async def _expire_dead(self, holders: Iterable[LockHolder]) -> bool:
-        """Expire sessions that hold locks and are not to be heard of any more."""
+        """Expire lock holders' sessions that stopped renewing; return whether any had."""
         now = trio.current_time()
         dead = {h.session for h in holders if self._is_dead(h.session, now)}
         for session in dead:
@@ -373,6 +380,6 @@ class LockQueue:
         return now >= entry.trusted_until()
 
 
-def _takes(op: Any) -> bool:
-    """Tell whether an operation asks for a lock that its owner does not have yet."""
+def _acquires(op: Any) -> bool:
+    """Return whether an operation requests a lock that its owner does not hold yet."""
     return type(op) is Lock and op.kind != LockKind.NONE and not op.held

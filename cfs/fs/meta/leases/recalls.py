@@ -1,14 +1,13 @@
-"""Recalls: taking leases away from other sessions, and what happens when one does not answer.
+"""Recalls leases from client sessions, and expires sessions that do not respond.
 
-A recall is repeated over whatever connection the session has until the client answers, which means
-that it has committed its dirty data and trusts the lease no more. A client that cannot be reached
-keeps its leases until it must have stopped trusting them by its own clock; then the session is
-expired in the log. A client that is reached but does not come to an end in `RECALL_S_MAX` is
-doomed: its renewals are refused from then on, and it goes the same way. That time is counted from
-the first question: a recall goes on when the request it is for is given up, and who asks for the
-same lease again joins it.
+A recall is retried on the session's current connection until the client replies, which means that
+it has committed its dirty data and no longer trusts the lease. An unreachable client keeps its
+leases until they must have expired on its own clock; the session is then expired in the log. A
+reachable client that does not finish within `RECALL_S_MAX` is *doomed*: its renewals are refused,
+and it expires the same way. That time counts from the first attempt, because a recall outlives the
+request that caused it, and later requests for the lease join it.
 
-Time in which this leader itself was stopped counts for nobody: no client could renew or answer.
+Time during which this leader was suspended is not counted, since no client could renew or reply.
 """
 
 from __future__ import annotations
@@ -34,32 +33,32 @@ _LOG = structlog.get_logger()
 RECALL_S_MAX = 20.0
 PRESS_S_MAX = 15.0
 GUESS_S_MAX = 1.0
-"""For leases that nobody waits for yet: over before a client's trust can end."""
+"""Timeout of a speculative recall; it ends before the client's lease can expire."""
 ASK_S = 5.0
-"""One attempt over one connection."""
+"""Timeout of one recall attempt on one connection."""
 AWAKE_S = 3 * TICK_S
-"""Who was stopped has heard so after this."""
+"""The time that a resumed process needs to notice that it was suspended."""
 
 
 class _Recall:
-    """A recall under way: since when, and how long before a slow client is left in peace."""
+    """A recall in flight: its start time and its optional soft timeout."""
 
     __slots__ = ("began", "done", "patience_s")
 
     def __init__(self, began: float, patience_s: float) -> None:
         self.began = began
         self.patience_s = patience_s
-        """0: until the client has answered or lost its session."""
+        """When to give up on a slow client; 0 waits until it replies or is expired."""
         self.done = trio.Event()
 
     @property
     def limit_s(self) -> float:
-        """How long it may take."""
+        """The recall's time limit."""
         return self.patience_s or RECALL_S_MAX
 
 
 class Recalls:
-    """The recalls of one led shard."""
+    """The lease recalls of one shard leader."""
 
     def __init__(
         self,
@@ -71,9 +70,9 @@ class Recalls:
         outliving: Callable[..., Awaitable[Any]],
         on_unpinned: Callable[[], None],
     ) -> None:
-        """`outliving` does something to its end, even if whoever waits for it gives up."""
+        """`outliving` runs a function to completion even if its caller is cancelled."""
         self.term_over_at = grace_ends(trio.current_time(), group.others_over_s)
-        """When sessions that have not reasserted hold nothing volatile any more."""
+        """When the volatile leases of sessions that have not reasserted expire."""
         self._shard = shard
         self._group = group
         self._table = table
@@ -84,21 +83,21 @@ class Recalls:
         self._stopped_s = 0.0
 
     def give_time(self, seconds: float) -> None:
-        """Note that this leader was stopped for so long: everybody has that time again."""
+        """Extend all lease and recall deadlines by the time this leader was suspended."""
         self._stopped_s += seconds
         self.term_over_at += seconds
         self._table.give_time(seconds)
 
     async def _was_awake(self) -> bool:
-        """Tell whether time that seems to be over is: not if this leader has just been stopped."""
+        """Confirm a timeout: wait briefly and return False if this leader was just suspended."""
         before = self._stopped_s
         await trio.sleep(AWAKE_S)
         return self._stopped_s == before
 
     async def clear(self, session: int, inos: Iterable[int]) -> bool:
-        """Make sure that no session but this one holds any lease on `inos`; tell if any did."""
+        """Recall all other sessions' leases on `inos`; return whether there were any."""
         state = self._group.state
-        # under the caller's own replicated WRITE lease nobody else holds anything: nothing to ask
+        # The caller's own replicated WRITE lease already excludes all other leases.
         open_to_others = [i for i in inos if read.write_lease(state, i) != session]
         if open_to_others:
             if self._table.unasserted:
@@ -107,7 +106,7 @@ class Recalls:
         return False
 
     async def recall(self, inos: Iterable[int], *, but: int, keep: int) -> bool:
-        """Take leases on `inos` from all sessions but one down to `keep`; tell if any were."""
+        """Downgrade other sessions' leases on `inos` to `keep`; return whether any existed."""
         recalled = False
         while True:
             holders = self._holders(inos, but, readers=not keep)
@@ -123,20 +122,20 @@ class Recalls:
                     nursery.start_soon(self._recall_session, session, held, keep)
 
     async def press(self, inos: Iterable[int]) -> None:
-        """Have WRITE leases given back, once; a client that is slow keeps its own and is left."""
+        """Try once to recall the WRITE leases on `inos`; a slow client keeps its lease."""
         holders = self._holders(inos, 0, readers=False)
         async with open_tasks() as nursery:
             for session, held in holders.items():
                 nursery.start_soon(self._recall_session, session, held, Lease.READ, PRESS_S_MAX)
 
     async def ask_back(self, inos: Iterable[int], *, but: int, readers: bool) -> None:
-        """Have WRITE leases (`readers`: any) given back that may be wanted soon.
+        """Speculatively recall WRITE leases (all leases with `readers`) on `inos`.
 
-        Who is slow or silent keeps its own. What is being recalled already is not waited for.
+        A slow or silent client keeps its leases. Recalls already in flight are not awaited.
         """
         now = trio.current_time()
-        asked = {ino for _, ino in self._running}
-        holders = self._holders((i for i in inos if i not in asked), but, readers=readers)
+        recalling = {ino for _, ino in self._running}
+        holders = self._holders((i for i in inos if i not in recalling), but, readers=readers)
         keep = Lease.NONE if readers else Lease.READ
         async with open_tasks() as nursery:
             for session, held in holders.items():
@@ -145,22 +144,22 @@ class Recalls:
                     nursery.start_soon(self._recall_session, session, held, keep, GUESS_S_MAX)
 
     def running(self, session: int, ino: int) -> bool:
-        """Tell whether a lease of this session on the inode is being recalled now."""
+        """Return whether a session's lease on the inode is being recalled."""
         return (session, ino) in self._running
 
     async def settled(self, session: int, inos: Iterable[int]) -> None:
-        """Wait for recalls of this session's own leases to end: what comes after is a new lease."""
+        """Wait for recalls of the session's own leases, so that a later grant is a new lease."""
         for ino in inos:
             while (recall := self._running.get((session, ino))) is not None:
                 await recall.done.wait()
 
     async def end(self, session: int) -> None:
-        """Expire a session whose client said goodbye; what fails is left to its silence."""
+        """Expire a session that its client closed; on failure it times out later."""
         with contextlib.suppress(Retryable):
             await self.expire(session)
 
     async def expire(self, session: int) -> None:
-        """Give a session's leases away, in the log, and forget what is volatile of it."""
+        """Expire a session in the log and drop its volatile leases."""
         _LOG.info("session_expire", shard=self._shard, session=session)
         await self._propose(commands.ExpireSession(session=session))
         if self._table.forget(session):
@@ -175,13 +174,13 @@ class Recalls:
         return holders
 
     def others(self, ino: int, but: int, *, readers: bool = True) -> set[int]:
-        """Give the sessions but one that hold the WRITE lease on an inode, or (`readers`) any."""
+        """Return other sessions with a WRITE lease on the inode (any lease with `readers`)."""
         sessions = set(self._table.readers(ino, but)) if readers else set()
         writer = read.write_lease(self._group.state, ino)
         return sessions if writer in {None, but} else {*sessions, writer}
 
     async def _barrier(self, session: int) -> None:
-        """Wait until nobody else may hold a lease that this leader does not know of."""
+        """Wait until no other session can hold a lease that this leader does not know of."""
         table = self._table
         while table.unasserted - {session}:
             left = self.term_over_at - trio.current_time()
@@ -196,26 +195,26 @@ class Recalls:
     async def _recall_session(
         self, session: int, inos: list[int], keep: int, patience_s: float = 0.0
     ) -> None:
-        """Take leases from a session; with `patience_s` one that is slow is left in peace."""
+        """Recall leases from a session; with `patience_s`, give up on a slow client."""
         running = [self._running[session, i] for i in inos if (session, i) in self._running]
         if running:
             for recall in running:
                 if not patience_s:
                     recall.patience_s = 0.0
                 await recall.done.wait()
-            return  # the caller looks again at who holds what
+            return  # the caller checks the holders again
         recall = _Recall(trio.current_time() - self._stopped_s, patience_s)
         for ino in inos:
             self._running[session, ino] = recall
         try:
-            await self._outliving(self._carry_out, recall, session, inos, keep)
-        except CfsError:  # the term is over, or not begun: then nothing was carried out
+            await self._outliving(self._run_recall, recall, session, inos, keep)
+        except CfsError:  # outside the term, the recall task never ran
             self._ended(recall, session, inos)
             raise
 
-    async def _carry_out(self, recall: _Recall, session: int, inos: list[int], keep: int) -> None:
+    async def _run_recall(self, recall: _Recall, session: int, inos: list[int], keep: int) -> None:
         try:
-            if not await self._ask(recall, session, inos, keep):
+            if not await self._recall_until_done(recall, session, inos, keep):
                 await self.expire(session)
         finally:
             self._ended(recall, session, inos)
@@ -226,9 +225,11 @@ class Recalls:
             for ino in inos:
                 del self._running[session, ino]
 
-    async def _ask(self, recall: _Recall, session: int, inos: list[int], keep: int) -> bool:
+    async def _recall_until_done(
+        self, recall: _Recall, session: int, inos: list[int], keep: int
+    ) -> bool:
         """Recall until answered; False when the session must be expired instead."""
-        sure = False
+        confirmed = False
         while True:
             now = trio.current_time()
             entry = self._table.sessions.get(session)
@@ -237,9 +238,9 @@ class Recalls:
                 if session not in self._table.unasserted:
                     return False
                 if now >= self.term_over_at:
-                    if sure:
+                    if confirmed:
                         return False
-                    sure = await self._was_awake()
+                    confirmed = await self._was_awake()
                     continue
                 asserted = self._table.asserted
                 with trio.move_on_after(self.term_over_at - now):
@@ -249,19 +250,19 @@ class Recalls:
             if recall.patience_s and late:
                 return True
             if late or now >= entry.trusted_until():
-                if not sure:
-                    sure = await self._was_awake()
+                if not confirmed:
+                    confirmed = await self._was_awake()
                     continue
                 entry.doomed = True
                 await trio.sleep_until(entry.trusted_until())
                 return False
             reconnected = entry.reconnected
-            if await self._ask_once(entry, inos, keep):
+            if await self._recall_once(entry, inos, keep):
                 return True
             with trio.move_on_after(max(0.02, min(0.5, entry.trusted_until() - now))):
                 await reconnected.wait()
 
-    async def _ask_once(self, entry: Session, inos: list[int], keep: int) -> bool:
+    async def _recall_once(self, entry: Session, inos: list[int], keep: int) -> bool:
         peer = entry.peer
         if peer is None or peer.closed.is_set():
             return False
@@ -274,7 +275,7 @@ class Recalls:
         except (Unavailable, DeadlineExceeded):
             return False
         for ino in inos:
-            self._table.drop(entry, ino, Lease.READ)  # given back too, whatever might have stayed
+            self._table.drop(entry, ino, Lease.READ)  # released too, regardless of `keep`
         state = self._group.state
         written = tuple(i for i in inos if read.write_lease(state, i) == entry.session)
         if written:

@@ -1,12 +1,12 @@
-"""The write-ahead log of all groups.
+"""The write-ahead log that all Raft groups of a node share.
 
-wal_format  its bytes; torn tail or damage
-wal         group commit, replay, reclaim
-wal_live    which records still matter to a group
-wal_replay  what its records say together
-wal_check   whether it is on the disk as it was written
+wal_format  the on-disk format; distinguishes a torn tail from corruption
+wal         group commit, replay and space reclamation
+wal_live    tracks the records that each group still needs
+wal_replay  rebuilds each group's log from the records
+wal_check   verifies the log on disk, for scrub
 backlog     entries retained on disk for lagging replicas
-log_writer  the thread that writes it
-log_owner   whose log this is
-disk_room   full disks here and at peers: who leads, and which shards refuse writes
+log_writer  the writer thread
+log_owner   ties the log and the state to their node
+disk_space  tracks full disks, to move leadership and refuse writes
 """

@@ -27,7 +27,7 @@ from cfs.core.raft.message import Entry
 from cfs.fs.disk.port import Directory
 
 BATCH_BYTES = 256 << 10
-"""One Append."""
+"""Size of a backlog batch, which is sent as one Raft Append."""
 _NAME = "backlog"
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -85,25 +85,25 @@ class Backlog:
 
         Each is the term of the preceding entry, and its entries.
         """
-        found = []
+        batches = []
         limit = self.offset_after(index) + size
         for batch in islice(
             self._batches, bisect_right(self._batches, index, key=_last_index), None
         ):
             if batch.offset >= limit:
                 break
-            found.append(self._read(batch, index))
+            batches.append(self._read(batch, index))
             index = batch.last_index
-        return found
+        return batches
 
     def _read(self, batch: _Batch, index: int) -> tuple[int, tuple[Entry, ...]]:
         data = self._file.pread(batch.offset, batch.length)
         if crc32c(data) != batch.checksum:
             raise Corrupt(f"the backlog entries up to {batch.last_index} fail their checksum")
         term, entries = _decode(data)
-        known = index + 1 - entries[0].index
-        assert known >= 0, (index, entries[0].index)
-        return entries[known - 1].term if known else term, entries[known:]
+        skip = index + 1 - entries[0].index
+        assert skip >= 0, (index, entries[0].index)
+        return entries[skip - 1].term if skip else term, entries[skip:]
 
     def discard(self, index: int) -> None:
         """Free the batches that end at or before `index`."""
@@ -119,5 +119,5 @@ class Backlog:
                 raise
 
     def close(self) -> None:
-        """Free everything."""
+        """Close the backlog file, freeing its space."""
         self._file.close()

@@ -39,11 +39,11 @@ class Room:
         self._writer = writer
         self._is_low = is_low
         self._low = False
-        self._said = False
+        self._logged_full = False
         self._state = ""
-        """Why the state could not be flushed; empty: it could."""
+        """The error of the last state flush, or "" if it succeeded."""
         self.full_peers: set[int] = set()
-        """Nodes whose latest message said that they are full. Earlier releases never say so."""
+        """Nodes that last reported a full disk. Earlier releases never report it."""
 
     @property
     def blocked(self) -> str:
@@ -56,14 +56,14 @@ class Room:
         return self.blocked or ("only the reserve for deletions is left" if self._low else "")
 
     def heard(self, peer: int, *, full: bool) -> None:
-        """Note what a peer says about its disk."""
+        """Record whether a peer reports a full disk."""
         if full:
             self.full_peers.add(peer)
         else:
             self.full_peers.discard(peer)
 
     def is_full(self, group: Group) -> bool:
-        """Tell whether a group that is led here can commit only by using some node's reserve."""
+        """Return whether a group that this node leads can commit only by using a reserve."""
         voters = group.config.voters
         if not self.lacks and self.full_peers.isdisjoint(voters):
             return False
@@ -71,7 +71,7 @@ class Room:
         return 2 * with_space <= len(voters)
 
     async def flush(self, state: State, threads: Threads) -> None:
-        """Make what is applied durable. Raises NoSpace: all is as before, try again."""
+        """Make the applied state durable. Raises NoSpace, which changes nothing; retry."""
         if not state.begin_flush():
             return
         try:
@@ -87,23 +87,23 @@ class Room:
         state.end_flush()
 
     def look(self, groups: Iterable[Group]) -> None:
-        """Check the disk and log a change. While it is full, hand over the groups led here."""
+        """Check the disk and log a change. While it is full, transfer leadership away."""
         self._low = self._is_low()
-        lacks = self.lacks
-        if bool(lacks) != self._said:
-            self._said = bool(lacks)
-            if lacks:
-                _LOG.error("disk_full", error=lacks, advice="free space on this node's disk")
+        reason = self.lacks
+        if bool(reason) != self._logged_full:
+            self._logged_full = bool(reason)
+            if reason:
+                _LOG.error("disk_full", error=reason, advice="free space on this node's disk")
             else:
                 _LOG.info("disk_has_room")
-        if not lacks:
+        if not reason:
             return
         for group in groups:
-            if group.is_leader and (heirs := self._heirs(group)):
-                heir = max(heirs, key=lambda v: (group.machine.match(v), v))
-                group.hear(Transfer(peer=heir))
+            if group.is_leader and (candidates := self._successors(group)):
+                successor = max(candidates, key=lambda v: (group.machine.match(v), v))
+                group.hear(Transfer(peer=successor))
 
-    def _heirs(self, group: Group) -> list[int]:
+    def _successors(self, group: Group) -> list[int]:
         """List the voters that would lead better. A transfer that fails holds up all writes."""
         with_space = self._peers_with_space(group)
         if self.blocked:

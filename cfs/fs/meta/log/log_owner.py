@@ -1,18 +1,18 @@
-"""Whose log this is: a metadata node goes on with its own log, or with none by an operator's word.
+"""Ensures that a metadata node starts with its own log, unless the operator rebuilds it.
 
-A voter that starts with an empty log has forgotten what it promised: it may vote twice in a term,
-and a majority may lose what was acknowledged. An unmounted disk leaves just such an empty directory
-behind. So the log's directory says whose it is, and the node's own directory which log it has:
+A voter that starts with an empty log has forgotten its promises: it may vote twice in a term, and a
+majority may lose acknowledged entries. An unmounted disk leaves exactly such an empty directory. So
+the log's directory records its owner, and the node's directory records its log:
 
     cfs-log.json   beside the segments: cluster_id, node_id, log_id (hexadecimal, 16 bytes)
     log.json       in the node's directory: log_id
     cfs-state.json beside the applied state: cluster_id, node_id
 
-In a later version they have `format` and `check` as well: see `formats.read_json`.
+Later versions also have `format` and `check`; see `formats.read_json`.
 
-They are written before what they speak of. A log of an earlier version has none, and is taken as
-it is; where there is no log at all, the cluster map tells whether there must have been one. A node
-whose log is lost is taken from its peers anew (`rebuild`), which `cfs node rebuild-meta` notes.
+These files are written before the data they describe. A log from an earlier release has none and is
+accepted as is. If there is no log at all, the cluster map shows whether there should be one. A node
+that lost its log is rebuilt from its peers (`rebuild`) after `cfs node rebuild-meta`.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from cfs.fs.disk.port import Directory
 from cfs.fs.disk.whole import Note
 from cfs.net.ports import Entropy
 
-_FORMAT = Format("the note of a log's owner", "the metadata node does not start")
+_FORMAT = Format("the owner file of a log", "the metadata node does not start")
 FILE_NAME = "cfs-log.json"
 STATE_NAME = "cfs-state.json"
 NOTE_NAME = "log.json"
 
 
 class LogOwner(msgspec.Struct, frozen=True, kw_only=True):
-    """What a log's directory says of itself."""
+    """The owner file in a write-ahead log's directory."""
 
     cluster_id: str
     node_id: int
@@ -41,21 +41,21 @@ class LogOwner(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateOwner(msgspec.Struct, frozen=True, kw_only=True):
-    """What a directory of applied state says of itself."""
+    """The owner file in an applied state's directory."""
 
     cluster_id: str
     node_id: int
 
 
 class LogNote(msgspec.Struct, frozen=True, kw_only=True):
-    """Which log a node has."""
+    """The file in a node's directory that identifies the node's log."""
 
     log_id: str
 
 
 def require_own_log(
     directory: Directory,
-    note: Note,
+    file: Note,
     *,
     owner: tuple[bytes, int],
     entropy: Entropy,
@@ -63,60 +63,60 @@ def require_own_log(
     rebuilt: bool,
     advice: str,
 ) -> None:
-    """Take a log's directory for the node `owner` (cluster id, node id), durably.
+    """Verify, or durably claim, a log directory for `owner` (cluster id, node id).
 
-    `must_be`: the node has had a log, as far as others know; `rebuilt`: it begins empty, as it was
-    told. Raises Refused, with `advice`, when it is another's log or none; Newer, OSError.
+    `must_be`: the cluster expects this node to have a log. `rebuilt`: the operator asked it to
+    start empty. Raises Refused with `advice` for a foreign or missing log; also Newer, OSError.
     """
     cluster_id, node_id = owner[0].hex(), owner[1]
     names = directory.names()
-    found = _read(directory) if FILE_NAME in names else None
-    kept = _kept(note)
+    saved = _read(directory) if FILE_NAME in names else None
+    expected_id = _expected_log_id(file)
     name = getattr(directory, "path", "the log's directory")
-    if found is not None and (found.cluster_id, found.node_id) != (cluster_id, node_id):
+    if saved is not None and (saved.cluster_id, saved.node_id) != (cluster_id, node_id):
         raise Refused(
-            f"{name} holds the log of node {found.node_id} of cluster {found.cluster_id}, this is "
+            f"{name} holds the log of node {saved.node_id} of cluster {saved.cluster_id}, this is "
             f"node {node_id} of cluster {cluster_id}: {advice}"
         )
     if not rebuilt:
-        has_log = any(each.startswith("wal-") for each in names)
-        if found is None and not has_log and (kept or must_be):
+        has_log = any(file_name.startswith("wal-") for file_name in names)
+        if saved is None and not has_log and (expected_id or must_be):
             raise Refused(f"{name} is empty, and this node has had a log there: {advice}")
-        if found is not None and kept and found.log_id != kept:
+        if saved is not None and expected_id and saved.log_id != expected_id:
             raise Refused(f"{name} holds an earlier log of this node, not its last one: {advice}")
-    if found is None:
-        found = LogOwner(
+    if saved is None:
+        saved = LogOwner(
             cluster_id=cluster_id, node_id=node_id, log_id=entropy.random_bytes(16).hex()
         )
-        directory.write_whole(FILE_NAME, msgspec.json.encode(found))
-    if found.log_id != kept:
-        note.write(msgspec.json.encode(LogNote(log_id=found.log_id)))
+        directory.write_whole(FILE_NAME, msgspec.json.encode(saved))
+    if saved.log_id != expected_id:
+        file.write(msgspec.json.encode(LogNote(log_id=saved.log_id)))
 
 
-def require_own_state(note: Note, *, owner: tuple[bytes, int], name: str) -> None:
-    """Take the directory `name` of applied state for a node; `note`: a file in it.
+def require_own_state(file: Note, *, owner: tuple[bytes, int], name: str) -> None:
+    """Verify or claim the state directory `name` for a node; `file` is its owner file.
 
-    An empty one does no harm: the log fills it, or lacks what is needed and is refused. Raises
-    Refused when it is another node's, Newer, OSError.
+    An empty directory is safe: the log either refills it, or lacks entries and is refused. Raises
+    Refused if it belongs to another node; also Newer, OSError.
     """
     mine = StateOwner(cluster_id=owner[0].hex(), node_id=owner[1])
-    data = note.read()
+    data = file.read()
     try:
-        found = None if data is None else read_json(data, StateOwner, _FORMAT, STATE_NAME)
+        saved = None if data is None else read_json(data, StateOwner, _FORMAT, STATE_NAME)
     except UNREADABLE:
-        found = None
-    if found is None:
-        note.write(msgspec.json.encode(mine))
-    elif found != mine:
+        saved = None
+    if saved is None:
+        file.write(msgspec.json.encode(mine))
+    elif saved != mine:
         raise Refused(
-            f"{name} holds the state of node {found.node_id} of cluster {found.cluster_id}, this is"
+            f"{name} holds the state of node {saved.node_id} of cluster {saved.cluster_id}, this is"
             f" node {mine.node_id} of cluster {mine.cluster_id}: mount the disk that belongs there"
         )
 
 
-def votes(known: ClusterMap, node_id: int) -> bool:
-    """Tell whether a node is a voter of any group."""
-    return any(node_id in group.voters for group in known.groups)
+def votes(cluster_map: ClusterMap, node_id: int) -> bool:
+    """Return whether a node is a voter of any group."""
+    return any(node_id in group.voters for group in cluster_map.groups)
 
 
 def _read(directory: Directory) -> LogOwner | None:
@@ -124,13 +124,13 @@ def _read(directory: Directory) -> LogOwner | None:
     try:
         return read_json(file.pread(0, 1 << 16), LogOwner, _FORMAT, FILE_NAME)
     except UNREADABLE:
-        return None  # damaged: the log itself tells whether it is whole
+        return None  # damaged, but the log has its own checksums
     finally:
         file.close()
 
 
-def _kept(note: Note) -> str:
-    data = note.read()
+def _expected_log_id(file: Note) -> str:
+    data = file.read()
     try:
         return "" if data is None else read_json(data, LogNote, _FORMAT, NOTE_NAME).log_id
     except UNREADABLE:

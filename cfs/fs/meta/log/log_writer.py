@@ -1,12 +1,11 @@
 """The thread that writes the log: one batch syncs while the event loop fills the next.
 
-A thread of its own, kept alive, costs one queue operation and one wake-up of the loop per batch.
-The loop owns the batch that fills and encodes it; the thread only appends and syncs, so it needs
-the interpreter's lock but briefly. `write_now` blocks the loop, for rare records whose caller must
-not go on before they are durable.
+A dedicated thread costs one queue operation and one event loop wake-up per batch. The loop fills
+and encodes the batch. The thread only appends and syncs, so it holds the GIL briefly. `write_now`
+blocks the loop, for rare records that must be durable before their caller continues.
 
-A batch for which the disk has no room waits for it, and everything after it: `full` says so. To the
-replicas that is a disk that stands still, with which they neither acknowledge anything nor lead.
+On a full disk a batch, and everything after it, waits for space, and `full` is set. To the replicas
+this looks like a stalled disk: they neither acknowledge anything nor lead.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
 
-ROOM_S = 1.0
-"""Between two looks whether a full disk has room again."""
+FULL_RETRY_S = 1.0
+"""How often to retry a write on a full disk."""
 _LOCK_S = 0.1
 
 
 class Saver(Protocol):
-    """The replica whose save is written; `done` is given it back."""
+    """A replica that requested a save; it is passed back to the `done` callback."""
 
     @property
     def group(self) -> int: ...
 
 
 class _Batch:
-    """Records on their way to the log, whose saves they complete, and who else waits."""
+    """Records to write together, with the saves and waiters that they complete."""
 
     __slots__ = ("records", "saves", "waiters")
 
@@ -51,10 +50,10 @@ class _Batch:
 
 
 class LogWriter:
-    """Writes one batch at a time; `done(saves, error)` is called in the loop after each.
+    """Writes one batch at a time and then calls `done(saves, error)` in the event loop.
 
-    With `inline` it writes in the loop, without a thread of its own, once `inline` has run a call
-    that does nothing, which is how long the disk takes: for the simulator.
+    The simulator passes `inline` to write in the loop without a thread. Each write first runs a
+    no-op on `inline`, which simulates the disk's latency.
     """
 
     def __init__(
@@ -73,16 +72,16 @@ class LogWriter:
         self._token: trio.lowlevel.TrioToken | None = None
         self._nursery: trio.Nursery | None = None
         self.full = ""
-        """Why the log waits for room; empty: it does not."""
+        """Why the log is waiting for disk space, or "" if it is not."""
         self._stopping = threading.Event()
-        self._late: Prepared | None = None
-        self._late_error: LogFailed | None = None
+        self._inline_batch: Prepared | None = None
+        self._inline_error: LogFailed | None = None
         self._filling = _Batch()
-        self._flying: list[trio.Event] = []
-        """Who waits for the batch in flight."""
+        self._in_flight_waiters: list[trio.Event] = []
+        """The waiters of the batch in flight."""
         self._busy = False
         self.writes = Histogram()
-        """Batches written, and how long each took."""
+        """The latency histogram of batch writes."""
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the thread (or use the nursery, inline); call in the loop."""
@@ -93,7 +92,7 @@ class LogWriter:
             self._thread.start()
 
     def save(self, group: Saver, save: Save) -> None:
-        """Put a machine's save into the batch that fills."""
+        """Add a Raft machine's save to the next batch."""
         records = self._filling.records
         number, entries, cut = group.group, save.entries, save.truncate_from
         if cut is not None and (not entries or cut < entries[0].index):
@@ -104,90 +103,93 @@ class LogWriter:
         self._filling.saves[group] = save.number
 
     def add(self, record: Record) -> None:
-        """Put another record into the batch that fills."""
+        """Add a record to the next batch."""
         self._filling.records.append(record)
 
     def submit(self) -> None:
-        """Begin to write what has filled, unless a batch is in flight: it goes after that."""
+        """Start writing the next batch, unless it is empty or another is in flight."""
         if self._busy or not self._filling.records or self._token is None:
             return
         batch, self._filling = self._filling, _Batch()
-        self._flying = batch.waiters
+        self._in_flight_waiters = batch.waiters
         self._busy = True
-        # Held until the batch is down: `write_now` must not come between its two halves.
+        # Held until the batch is written, to keep `write_now` from running between prepare and
+        # commit.
         self._wal_lock.acquire()
         prepared = self._wal.prepare(batch.records)
         if self._inline is not None:
             assert self._nursery is not None
-            self._late = prepared
+            self._inline_batch = prepared
             self._nursery.start_soon(self._end_inline, self._inline, batch)
         else:
             self._queue.put((prepared, batch))
 
     async def write_through(self, record: Record) -> None:
-        """Put a record down after everything before it; durable on return. Raises as `written`."""
+        """Add a record and wait until it and all earlier ones are durable; see `written`."""
         if self._token is not None:
             self.add(record)
         await self.written()
 
     async def written(self) -> None:
-        """Return when all that was added or saved so far is durable.
+        """Wait until every record added so far is durable.
 
-        Raises Unavailable when the log ends first: the next start tells whether it is down.
+        Raises Unavailable if the log stops first; the outcome is then known only after a restart.
         """
         if self._token is not None and (self._filling.records or self._busy):
             written = trio.Event()
-            (self._filling.waiters if self._filling.records else self._flying).append(written)
+            (self._filling.waiters if self._filling.records else self._in_flight_waiters).append(
+                written
+            )
             self.submit()
             await written.wait()
         if self._token is None:
-            raise Unavailable("the log of this metadata node has ended")
+            raise Unavailable("the log of this metadata node has stopped")
 
     def write_now(self, records: Sequence[Record]) -> None:
         """Write in the caller's thread, after the batch in flight. Raises LogFailed, LogFull."""
-        self._commit_late()
+        self._commit_inline()
         with self._free_log():
             self._wal.write(records)
 
     def renew_now(self, records: Sequence[Record]) -> bool:
-        """Begin the log anew with `records`, as `Wal.renew`, after all that was saved before.
+        """Write the pending records, then restart the log with `records`; see `Wal.renew`.
 
         Blocks. Raises LogFailed, LogFull.
         """
-        self._commit_late()
+        self._commit_inline()
         with self._free_log():
             waiting = self._filling.records
             self._wal.write(waiting)
             alone = self._wal.renew(records)
-            if waiting:  # whoever waits for them is answered with the next batch
+            if waiting:  # their waiters are woken by the next batch
                 self._filling.records = [
                     Record(Kind.MARK, r.group, r.body) for r in records if r.kind is Kind.RESET
                 ]
             return alone
 
     def stop(self) -> None:
-        """End the thread once the batch in flight is down; blocks for that long.
+        """Stop the thread, blocking until the batch in flight is written.
 
-        A batch that waits for room is given up: nobody was told that it is durable.
+        A batch that is waiting for space is abandoned; it was never acknowledged.
         """
         self._stopping.set()
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
             self._thread = None
-        self._commit_late()
+        self._commit_inline()
         self._token = None
-        for waiter in (*self._flying, *self._filling.waiters):
+        for waiter in (*self._in_flight_waiters, *self._filling.waiters):
             waiter.set()
 
     def write_rest(self) -> None:
-        """Write what has filled and was not submitted; after `stop`. Raises LogFailed, LogFull."""
+        """Write the unsubmitted records after `stop`. Raises LogFailed, LogFull."""
         self.write_now(self._filling.records)
         self._filling = _Batch()
 
     @contextmanager
     def _free_log(self) -> Iterator[None]:
-        """Hold the log with no batch in flight. Raises LogFull when one waits for room."""
+        """Lock the log between batches. Raises LogFull if a batch is waiting for space."""
         while not self._wal_lock.acquire(timeout=_LOCK_S):
             if self.full:
                 raise LogFull(self.full)
@@ -209,41 +211,41 @@ class LogWriter:
 
     async def _end_inline(self, threads: Threads, batch: _Batch) -> None:
         await threads.run(_nothing)
-        while self._commit_late():  # noqa: ASYNC110 - nobody tells when a disk has room
-            await trio.sleep(ROOM_S)
-        self._ended(batch, self._late_error)
+        while self._commit_inline():  # noqa: ASYNC110 - free space must be polled
+            await trio.sleep(FULL_RETRY_S)
+        self._ended(batch, self._inline_error)
 
-    def _commit_late(self) -> bool:
-        """Commit the batch in flight, inline, if nobody did; True: there is no room for it."""
-        if self._late is None:
+    def _commit_inline(self) -> bool:
+        """Commit the pending inline batch, if any; return True if the disk is full."""
+        if self._inline_batch is None:
             return False
         try:
-            self._late_error = self._try(self._late)
+            self._inline_error = self._try(self._inline_batch)
         except LogFull as error:
             self.full = str(error)
             if not self._stopping.is_set():
                 return True
             self._wal.give_up()
-        self._late = None
+        self._inline_batch = None
         self._wal_lock.release()
         return False
 
     def _commit(self, prepared: Prepared) -> LogFailed | None:
-        """Commit a batch, in the thread, once there is room for it."""
+        """Commit a batch in the writer thread, retrying until the disk has space."""
         try:
             while True:
                 try:
                     return self._try(prepared)
                 except LogFull as error:
                     self.full = str(error)
-                if self._stopping.wait(ROOM_S):
+                if self._stopping.wait(FULL_RETRY_S):
                     self._wal.give_up()
                     return LogFailed(self.full)
         finally:
             self._wal_lock.release()
 
     def _try(self, prepared: Prepared) -> LogFailed | None:
-        """Commit a batch; give what makes going on impossible. Raises LogFull."""
+        """Commit a batch once and return a fatal error, if any. Raises LogFull."""
         began = time.perf_counter()
         try:
             self._wal.commit(prepared)
@@ -258,7 +260,7 @@ class LogWriter:
         return None
 
     def _ended(self, batch: _Batch, error: LogFailed | None) -> None:
-        if error is None:  # else it stays busy: nothing more is written, or said to be
+        if error is None:  # else stay busy, so nothing more is written or acknowledged
             self._busy = False
             for waiter in batch.waiters:
                 waiter.set()
@@ -266,4 +268,4 @@ class LogWriter:
 
 
 def _nothing() -> None:
-    """Take as long as a call takes."""
+    """Do nothing; the simulator adds disk latency to this call."""

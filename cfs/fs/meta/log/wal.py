@@ -1,24 +1,25 @@
 """The write-ahead log that all Raft replicas of a node share: group commit, replay, reclaim.
 
-Decides what is durable and what of the log may go. `wal_format` owns the bytes.
+Decides when records are durable and when segments may be removed. `wal_format` defines the bytes.
 
-* `write` puts a batch of records of any groups down in one append and one sync; when it returns
-  they are durable. One thread at a time calls it, or its halves `prepare` and `commit`. If it
-  raises, nothing more may be written: after a failed sync nobody knows what the disk holds, so the
-  log refuses (LogFailed) and the node must stop. But a batch for which there was no room (LogFull)
-  was taken back whole: the same one may be committed later, and no other before it.
-* Opening replays: per group the hard state, the snapshot mark and the entries after it. The last
-  segment is read from the disk itself: after a failed sync the page cache has bytes that the disk
-  lacks, and nothing may be acknowledged on top of those. (Segments before it were synced, or there
-  would be none after them.) Only whole batches count. A torn tail is cut and `torn` says so; every
-  replica then carries a durable `doubtful` until the host lifts it, because a cut record may have
-  been acknowledged. Damage before valid later batches raises Corrupt and changes nothing.
-* The file grows to `segment_bytes`, then the next batch opens a new segment. That batch begins
-  with every group's state, mark and journals, so older segments matter only for entries. Beyond
-  `SEGMENTS_MAX` the oldest goes: live entries that idle groups still have in it are copied
-  ahead into the same batch, and the file is removed once that batch is durable.
+* `write` stores a batch of records from any groups with one append and one sync; they are durable
+  on return. One thread at a time calls it, or its halves `prepare` and `commit`. After a failure
+  nothing more may be written: the disk's contents are unknown after a failed sync, so the log
+  raises LogFailed and the node must stop. The exception is LogFull, where the batch is fully rolled
+  back. The same batch may be committed later, but no other before it.
+* Opening replays each group's hard state, snapshot mark and subsequent entries. The last segment is
+  read past the page cache, which after a failed sync has bytes that the disk lacks; nothing may be
+  acknowledged on top of those. (Earlier segments were synced before their successors were created.)
+  Only complete batches count. A torn tail is truncated and reported in `torn`. Every replica is
+  then durably marked `doubtful` until the host clears it, because a truncated record may have been
+  acknowledged. Damage followed by valid later batches raises Corrupt and changes nothing.
+* Once a segment reaches `segment_bytes`, the next batch opens a new one. That batch starts with
+  every group's state, mark and journals, so older segments matter only for entries. Above
+  `SEGMENTS_MAX` the oldest is removed: idle groups' live entries in it are copied into the same
+  batch, and the file is deleted once that batch is durable.
 * The last segment has a reserve of allocated blocks. While the disk is low on space no new segment
-  is opened, because it might not get one; `reserve_spent` says when the host should `renew`.
+  is opened, because it might not get a reserve; `reserve_spent` signals that the host should
+  `renew`.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ __all__ = ["LogFailed", "LogFull", "Replayed", "Wal"]
 
 SEGMENT_BYTES = 64 << 20
 SEGMENTS_MAX = 3
-"""Segments kept: bounds the disk the log takes and the time a replay takes."""
+"""Number of segments to keep, which limits the log's disk use and replay time."""
 COPY_BYTES_MAX = 16 << 20
-"""Live entries copied to free a segment; with more than that the segment stays one turn longer."""
+"""Live entry bytes to copy to free a segment; with more, it stays until the next roll."""
 PADDING = bytes(256 << 10)
-"""Written ahead of journal records: a sync that changes no size takes less than half the time."""
+"""Zeroes written ahead of journal records: a sync without a size change is twice as fast."""
 
 
 class LogFailed(CfsError):
@@ -62,24 +63,24 @@ class LogFailed(CfsError):
 
 
 class LogFull(CfsError):
-    """There is no room for this batch; nothing of it is in the log."""
+    """The disk has no space for a batch; none of the batch is in the log."""
 
 
 class Prepared(NamedTuple):
-    """A batch on its way; `parts` is None when it opens a segment and is encoded there."""
+    """A batch ready to commit; `parts` is None if it opens a segment and is encoded then."""
 
     records: Sequence[Record]
     parts: list[bytes | memoryview] | None
 
 
 class Wal:
-    """The log in `directory`, which it owns. Blocking; opening replays.
+    """The write-ahead log in `directory`. Calls block, and the constructor replays the log.
 
-    With `doubt_short_tails=False` a tail that only lacks its end raises no doubt: no sync that
-    returned can have covered it, unless the disk lies, and a disk that lies can lose whole batches
-    as well, which no check here would notice. Bytes that are wrong always raise doubt.
+    With `doubt_short_tails=False`, a tail that merely lacks its end does not mark replicas as
+    doubtful. No completed sync can have covered it unless the disk lies, and such a disk can also
+    lose whole batches undetected. Incorrect bytes always mark replicas as doubtful.
 
-    Raises Corrupt for damage, LogFailed when cutting a torn tail fails.
+    Raises Corrupt for damage, and LogFailed if truncating a torn tail fails.
     """
 
     def __init__(
@@ -106,11 +107,11 @@ class Wal:
         self._batch = 1
         self._failed = False
         self._segments_max = SEGMENTS_MAX
-        self._lost_perhaps = False
+        self._may_have_lost = False
         self.torn: str | None = None
-        """Where a torn tail was cut, for people; None when there was none."""
+        """A description of the torn tail that was truncated, or None."""
         self.replayed: dict[int, Replayed] = {}
-        """What the log held when it was opened; the host takes it over."""
+        """Each group's log as replayed at open; the host takes ownership of it."""
         try:
             self._reserve = Reserve(directory.usage, reserve_bytes)
             self._replay()
@@ -122,7 +123,7 @@ class Wal:
     def prepare(self, records: Sequence[Record]) -> Prepared:
         """Encode a batch for `commit`, which must follow before the next `prepare`.
 
-        Does not block, so that the thread that commits needs the interpreter but briefly.
+        Does not block. Encoding here keeps the committing thread's use of the GIL short.
         """
         is_due = self._offset >= self._segment_bytes and not self._low
         if self._file is None or self._offset == 0 or is_due:
@@ -130,7 +131,7 @@ class Wal:
         return Prepared(records, self._encode(records, self._offset))
 
     def commit(self, prepared: Prepared) -> None:
-        """Make a batch durable. Blocks. Raises LogFull; LogFailed, then and ever after."""
+        """Make a batch durable. Blocks. Raises LogFull, or LogFailed, which is permanent."""
         if self._failed:
             raise LogFailed("the write-ahead log failed before: restart the node")
         try:
@@ -143,14 +144,14 @@ class Wal:
             raise
         except (OSError, CfsError) as error:
             self._failed = True
-            said = plain(error) if isinstance(error, OSError) else str(error)
+            reason = plain(error) if isinstance(error, OSError) else str(error)
             raise LogFailed(
-                f"the write-ahead log failed ({said}), so this node stops: check its disk, "
+                f"the write-ahead log failed ({reason}), so this node stops: check its disk, "
                 "then start it"
             ) from error
 
     def give_up(self) -> None:
-        """Refuse everything from now on: a batch that had no room is not committed any more."""
+        """Fail all further writes, after abandoning a batch that did not fit on the disk."""
         self._failed = True
 
     def write(self, records: Sequence[Record]) -> None:
@@ -159,14 +160,15 @@ class Wal:
             self.commit(self.prepare(records))
 
     def damage(self) -> str:
-        """Say what is wrong with what is on the disk; from any thread, while others write."""
+        """Verify the log on disk and describe any damage; safe during concurrent writes."""
         sizes = {_name(s): (s, size) for s, size in list(self._sizes.items()) if size}
         return log_damage(self._directory, sizes)
 
     def renew(self, records: Sequence[Record]) -> bool:
-        """Begin a new segment with `records` and remove all before it; as `write`.
+        """Durably start a new segment with `records` and remove the older segments.
 
-        False: a segment before it has entries that `records` did not bring again, and stays.
+        Returns False if an older segment must stay, because it has live entries that `records`
+        lacks.
         """
         self._segments_max = len(self._sizes) + 1
         try:
@@ -182,7 +184,7 @@ class Wal:
         return len(self._sizes) == 1
 
     def is_low(self) -> bool:
-        """Check whether little but the reserve is left of the disk."""
+        """Check whether the disk has little free space left besides the reserve."""
         self._low = self._reserve.is_low()
         return self._low
 
@@ -198,7 +200,7 @@ class Wal:
         return self._directory
 
     def bytes_used(self) -> int:
-        """Give the bytes of all segments."""
+        """Return the total size of all segments."""
         return sum(self._sizes.values())
 
     @property
@@ -207,7 +209,7 @@ class Wal:
         return len(self._sizes)
 
     def close(self) -> None:
-        """Close the file; what `write` returned from is durable already."""
+        """Close the log file; completed writes are already durable."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -234,18 +236,18 @@ class Wal:
             self._padded_to = 0
             self._reserve.forget()
             self._refill()
-            raise LogFull(f"no room for {size} bytes of the log") from error
+            raise LogFull(f"no free space for {size} bytes of the log") from error
         try:
             self._file.sync()
         except OSError:
-            with suppress(OSError):  # what the disk never got may be unreadable at the next start
+            with suppress(OSError):  # unwritten bytes may be unreadable at the next start
                 self._file.truncate(self._offset)
             raise
         self._offset += size
         self._sizes[self._sequence] = self._offset
         self._batch += 1
         for record in records:
-            self._note(record, self._sequence)
+            self._track(record, self._sequence)
         self._refill()
 
     def _refill(self) -> None:
@@ -256,13 +258,13 @@ class Wal:
         """Write the first batch of a segment, then remove segments it made superfluous."""
         if self._file is None or self._offset:
             self._roll()
-        checkpoint, doomed = self._checkpoint()
+        checkpoint, obsolete = self._checkpoint()
         records = [*checkpoint, *records]
         parts = self._encode(records, SEGMENT_HEADER_BYTES)
         self._put([segment_header(self._sequence), *parts], records)
         self._opened_with = self._offset
-        if doomed:
-            for sequence in doomed:
+        if obsolete:
+            for sequence in obsolete:
                 self._directory.remove(_name(sequence))
                 del self._sizes[sequence]
             self._directory.sync()
@@ -273,7 +275,7 @@ class Wal:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            raise LogFull("no room for another segment of the log") from error
+            raise LogFull("no free space for another segment of the log") from error
         if self._file is not None:
             if self._reserve.size:
                 self._file.truncate(self._file.size())  # frees its reserve
@@ -287,7 +289,7 @@ class Wal:
         self._batch = 1
 
     def _checkpoint(self) -> tuple[list[Record], list[int]]:
-        """Give what a new segment opens with, and the segments that may go once it is durable."""
+        """Return a new segment's opening records and the segments that they make obsolete."""
         records: list[Record] = []
         for group, live in self._live.items():
             records.append(Record(Kind.MARK, group, live.snapshot))
@@ -295,7 +297,7 @@ class Wal:
             if live.doubtful:
                 records.append(Record(Kind.DOUBT, group, True))
             records += (Record(Kind.JOURNAL, group, kept) for kept in live.journals.items())
-        doomed: list[int] = []
+        obsolete: list[int] = []
         size = 0
         for sequence in sorted(self._sizes)[: max(0, len(self._sizes) - self._segments_max)]:
             copies = self._copies(sequence)
@@ -303,8 +305,8 @@ class Wal:
             if size > COPY_BYTES_MAX:
                 break
             records += copies
-            doomed.append(sequence)
-        return records, doomed
+            obsolete.append(sequence)
+        return records, obsolete
 
     def _copies(self, sequence: int) -> list[Record]:
         """Read back the live entries of a segment; raises Corrupt when it no longer has them."""
@@ -315,25 +317,25 @@ class Wal:
         wanted = {group: spans for group, spans in wanted.items() if spans}
         if not wanted:
             return []
-        found: dict[int, dict[int, Entry]] = {group: {} for group in wanted}
+        entries: dict[int, dict[int, Entry]] = {group: {} for group in wanted}
         with self._reading(sequence) as segment:
             for batch in segment.batches():
                 for kind, group, body in batch:
-                    if group in found and kind in (Kind.ENTRIES, Kind.COPY):
+                    if group in entries and kind in (Kind.ENTRIES, Kind.COPY):
                         live = (e for e in body if any(_within(e, s) for s in wanted[group]))
-                        found[group].update((entry.index, entry) for entry in live)
+                        entries[group].update((entry.index, entry) for entry in live)
         records = []
         for group, spans in wanted.items():
             for span in spans:
                 indexes = range(span.first, span.last + 1)
-                if any(i not in found[group] for i in indexes):
+                if any(i not in entries[group] for i in indexes):
                     raise Corrupt(f"{_name(sequence)} lost entries of group {group}")
-                copied = tuple(found[group][i] for i in indexes)
+                copied = tuple(entries[group][i] for i in indexes)
                 records.append(Record(Kind.COPY, group, copied))
         return records
 
-    def _note(self, record: Record, sequence: int) -> None:
-        """Keep account of what is live after a durable record."""
+    def _track(self, record: Record, sequence: int) -> None:
+        """Update the live record tracking for a durable record."""
         if record.kind is Kind.REMOVE:
             self._live.pop(record.group, None)
             return
@@ -346,13 +348,13 @@ class Wal:
 
     def _replay(self) -> None:
         sequences = sorted(s for s in map(_sequence, self._directory.names()) if s is not None)
-        found: dict[int, Replay] = {}
+        replays: dict[int, Replay] = {}
         for sequence in sequences:
             with self._reading(sequence, stored=sequence == sequences[-1]) as segment:
                 for batch in segment.batches():
                     for record in batch:
-                        replay_record(found, record)
-                        self._note(record, sequence)
+                        replay_record(replays, record)
+                        self._track(record, sequence)
             if sequence == sequences[-1]:
                 self._cut_tail(sequence, segment)
                 self._batch = segment.batch_count + 1
@@ -364,10 +366,10 @@ class Wal:
                     offset=segment.whole_bytes,
                 )
             self._sizes[sequence] = segment.whole_bytes
-        self.replayed = {group: replay.finish(group) for group, replay in found.items()}
+        self.replayed = {group: replay.finish(group) for group, replay in replays.items()}
         for group, replayed in self.replayed.items():
             replayed.journals = dict(self._live[group].journals)
-        if self._lost_perhaps and self._live:
+        if self._may_have_lost and self._live:
             for replayed in self.replayed.values():
                 replayed.doubtful = True
             self.write([Record(Kind.DOUBT, group, True) for group in self._live])
@@ -384,14 +386,14 @@ class Wal:
             file.close()
 
     def _cut_tail(self, sequence: int, segment: SegmentReader) -> None:
-        """Continue in the last segment after its last whole batch."""
+        """Truncate the last segment after its last complete batch and append from there."""
         whole_bytes = segment.whole_bytes
         self._file = self._directory.open(_name(sequence))
         self._sequence = sequence
         self._offset = whole_bytes
         if segment.torn_bytes:
-            self.torn = f"{_name(sequence)}: {segment.torn_bytes} bytes cut at {whole_bytes}"
-            self._lost_perhaps = self._doubt_short_tails or not segment.is_short
+            self.torn = f"{_name(sequence)}: {segment.torn_bytes} bytes truncated at {whole_bytes}"
+            self._may_have_lost = self._doubt_short_tails or not segment.is_short
         if self._file.size() > whole_bytes:
             self._file.truncate(whole_bytes)
         self._file.sync()

@@ -1,4 +1,4 @@
-"""Whether the write-ahead log is on the disk as it was written: read at rest, while it is in use.
+"""Verifies the write-ahead log on disk while it is in use.
 
 Reads whole segments, past the page cache. Blocks.
 """
@@ -13,7 +13,7 @@ from cfs.fs.meta.log.wal_format import SegmentReader
 
 
 def log_damage(directory: Directory, sizes: Mapping[str, tuple[int, int]]) -> str:
-    """Say what is wrong with segments `name: (sequence, bytes durable)`; empty when all is well."""
+    """Describe any damage in the segments `name: (sequence, durable bytes)`, or return ""."""
     for name, (sequence, size) in sizes.items():
         try:
             file = directory.open(name)

@@ -1,4 +1,4 @@
-"""The bytes of the write-ahead log: segments, records, and telling a torn tail from damage.
+"""The write-ahead log's on-disk format, and how a torn tail differs from corruption.
 
 A segment is a file `wal-<sequence, 16 hex digits>`. All numbers little endian.
 
@@ -26,15 +26,16 @@ A segment is a file `wal-<sequence, 16 hex digits>`. All numbers little endian.
     5 MARK      SnapshotMeta: entries up to its index are no longer needed
     6 RESET     SnapshotMeta: the log restarts after its index
     7 REMOVE    nil: the group is no longer here
-    8 DOUBT     bool: this replica may have lost acknowledged records and must not vote
+    8 DOUBT     bool: this replica may have lost acknowledged records; its votes are marked
     9 JOURNAL   [serial number, JournalRecord]: a client's small fsync (level 3)
     10 ENDED    array of serial numbers: the journals of these records have ended (level 3)
     11 PADDED   true: ends a batch that zeroes may follow (level 3)
 
-A batch is one write and one sync. It counts only when whole: what follows the last whole batch of
-the last segment was never acknowledged, or was and is damaged, which cannot be told apart (a torn
-tail: cut, and reported). But a batch starts only after the one before it is durable, so when a
-valid record of a later batch follows a bad place, the bad place was durable once: damage.
+A batch is one write and one sync, and counts only when complete. Bytes after the last complete
+batch of the last segment were either never acknowledged, or acknowledged and then damaged. The two
+are indistinguishable, so this torn tail is truncated and reported. But a batch starts only after
+the previous one is durable, so invalid bytes followed by a valid record of a later batch had been
+durable: that is corruption.
 
 After a batch that ends with PADDED, nothing but zeroes up to the end of the segment is no torn
 tail: the next batch is to be written over them. So a disk that acknowledges the last batch and
@@ -64,10 +65,10 @@ _FORMAT = Format("the write-ahead log", "the metadata node does not start")
 SEGMENT_MAGIC = b"CFSWAL%02d" % _FORMAT.version
 RECORD_MAGIC = 0x57434C52
 BODY_BYTES_MAX = 1 << 28
-"""A length beyond it is damage; Raft's own bound on entries lies far below."""
+"""A longer record body indicates corruption; Raft's entry limit is far lower."""
 LAST_OF_BATCH = 1
 PIECE_BYTES = 1 << 20
-"""Read at once of a segment, unless a record is longer."""
+"""Read size for scanning a segment, unless a record is longer."""
 
 _SEGMENT = struct.Struct("<8sQ")
 SEGMENT_HEADER_BYTES = _SEGMENT.size + 8
@@ -79,7 +80,7 @@ _MAGIC_BYTES = _CRC.pack(RECORD_MAGIC)
 
 
 class Kind(enum.IntEnum):
-    """What a record says."""
+    """The type of a log record."""
 
     STATE = 1
     ENTRIES = 2
@@ -112,7 +113,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Record(NamedTuple):
-    """One change of one group's log; `body` as the table says."""
+    """One change to a group's log; the module docstring lists the `body` types."""
 
     kind: Kind
     group: int
@@ -123,7 +124,7 @@ PADDED = Record(Kind.PADDED, 0, True)
 
 
 def segment_header(sequence: int) -> bytes:
-    """Give the first bytes of a segment."""
+    """Return the encoded header of a segment."""
     head = _SEGMENT.pack(SEGMENT_MAGIC, sequence)
     return head + _CRC.pack(crc32c(head)) + bytes(4)
 
@@ -131,7 +132,7 @@ def segment_header(sequence: int) -> bytes:
 def encode_batch(
     records: Sequence[Record], *, sequence: int, offset: int, batch: int
 ) -> list[bytes | memoryview]:
-    """Give the parts of a batch that will lie at `offset` of segment `sequence`."""
+    """Encode a batch for writing at `offset` of segment `sequence`."""
     parts: list[bytes | memoryview] = []
     last = len(records) - 1
     for count, (kind, group, content) in enumerate(records):
@@ -147,15 +148,15 @@ def encode_batch(
 
 
 class SegmentReader:
-    """A segment of `size` bytes, read piece by piece: what it holds need not fit into memory.
+    """Reads a log segment of `size` bytes incrementally, so it need not fit in memory.
 
-    Once `batches` has ended, `whole_bytes` and `is_short` speak for all of it.
+    `whole_bytes` and `is_short` are final once `batches` is exhausted.
     """
 
     def __init__(
         self, read: Callable[[int, int], bytes], size: int, *, name: str, sequence: int
     ) -> None:
-        """`read(offset, length)` gives bytes of the segment, less only at its end."""
+        """`read(offset, length)` returns bytes of the segment; short only at its end."""
         self._read = read
         self._size = size
         self._name = name
@@ -165,46 +166,48 @@ class SegmentReader:
         self.batch_count = 0
         self._is_padded = False
         self.whole_bytes = 0
-        """Where the last whole batch ends; 0 when there is none. What follows is a torn tail."""
+        """The end of the last complete batch, or 0. Anything after it is a torn tail."""
         self.torn_bytes = 0
-        """How long that is, without padding."""
+        """The length of the torn tail, without padding."""
         self.is_short = False
-        """What follows is the beginning of a batch whose end the file does not reach: bytes are
-        missing, none are wrong (unless it is the length of the very last record)."""
+        """Whether the tail is a batch that is merely incomplete.
+
+        Bytes are then missing but none are wrong, except possibly the last record's length.
+        """
 
     def batches(self) -> Iterator[list[Record]]:
-        """Yield the whole batches.
+        """Yield the segment's complete batches.
 
-        Raises Corrupt, naming file and offset, when what is bad was durable once; Newer.
+        Raises Corrupt, with file and offset, if damaged data had been durable; also Newer.
         """
         header = self._read(0, SEGMENT_HEADER_BYTES)
         offset = 0
         if header == segment_header(self._sequence):
             offset = SEGMENT_HEADER_BYTES
             filling: list[Record] = []
-            while (found := self._record(offset)) is not None:
-                if found.batch != self.batch_count + 1:
+            while (parsed := self._record(offset)) is not None:
+                if parsed.batch != self.batch_count + 1:
                     break
-                filling.append(found.record)
-                offset += found.size
-                if found.flags & LAST_OF_BATCH:
-                    self._is_padded = found.record == PADDED
+                filling.append(parsed.record)
+                offset += parsed.size
+                if parsed.flags & LAST_OF_BATCH:
+                    self._is_padded = parsed.record == PADDED
                     yield filling[:-1] if self._is_padded else filling
                     filling, self.whole_bytes = [], offset
                     self.batch_count += 1
         elif _header_is_foreign(header):
             raise _FORMAT.later(f"{header[: len(SEGMENT_MAGIC)]!r}", self._name)
-        self._judge(offset)
+        self._classify_tail(offset)
 
-    def _record(self, offset: int) -> _Found | None:
-        """Give the valid record at `offset`, if there is one, fetching the piece it lies in."""
-        found = _record_at(self._piece, offset - self._piece_at, self._sequence, self._piece_at)
-        if found is None and self._fetch(offset, PIECE_BYTES):
-            found = _record_at(self._piece, 0, self._sequence, offset)
-            if found is None and (needed := _length_at(self._piece, 0)) > PIECE_BYTES:
+    def _record(self, offset: int) -> _Parsed | None:
+        """Return the valid record at `offset`, if any, reading more data as needed."""
+        parsed = _record_at(self._piece, offset - self._piece_at, self._sequence, self._piece_at)
+        if parsed is None and self._fetch(offset, PIECE_BYTES):
+            parsed = _record_at(self._piece, 0, self._sequence, offset)
+            if parsed is None and (needed := _length_at(self._piece, 0)) > PIECE_BYTES:
                 self._fetch(offset, needed)
-                found = _record_at(self._piece, 0, self._sequence, offset)
-        return found
+                parsed = _record_at(self._piece, 0, self._sequence, offset)
+        return parsed
 
     def _fetch(self, offset: int, length: int) -> bool:
         """Read a piece; False when there is nothing at `offset`."""
@@ -215,8 +218,8 @@ class SegmentReader:
         self._piece_at = offset
         return True
 
-    def _judge(self, offset: int) -> None:
-        """Tell a torn tail, which begins at `offset`, from damage."""
+    def _classify_tail(self, offset: int) -> None:
+        """Classify the bytes from `offset` as a torn tail, or raise Corrupt."""
         tail = self._read(offset, self._size - offset) if offset < self._size else b""
         self._piece = memoryview(b"")
         batch = self.batch_count + 1
@@ -234,15 +237,15 @@ class SegmentReader:
                 )
 
 
-class _Found(NamedTuple):
+class _Parsed(NamedTuple):
     record: Record
     flags: int
     batch: int
     size: int
 
 
-def _record_at(view: memoryview, at: int, sequence: int, view_at: int) -> _Found | None:
-    """Give the valid record that begins at `at` of a view of a segment from `view_at` on.
+def _record_at(view: memoryview, at: int, sequence: int, view_at: int) -> _Parsed | None:
+    """Return the valid record at `at` in `view`, which starts at segment offset `view_at`.
 
     Raises Newer for one that only later software can read.
     """
@@ -259,13 +262,13 @@ def _record_at(view: memoryview, at: int, sequence: int, view_at: int) -> _Found
     if kind not in _DECODE or flags > LAST_OF_BATCH:
         raise _FORMAT.later(f"a record of kind {kind} with flags {flags}", where)
     try:
-        return _Found(Record(Kind(kind), group, _DECODE[kind](body)), flags, batch, size)
+        return _Parsed(Record(Kind(kind), group, _DECODE[kind](body)), flags, batch, size)
     except UNREADABLE as error:
         raise _FORMAT.later(f"an entry that is not known here ({error})", where) from error
 
 
 def _length_at(view: memoryview, at: int) -> int:
-    """Give how long the record at `at` says it is, header included; 0 when there is none."""
+    """Return the declared length of the record at `at`, with its header; 0 if invalid."""
     if at + RECORD_HEADER_BYTES > len(view):
         return 0
     magic, length = _RECORD.unpack_from(view, at)[:2]
@@ -275,7 +278,7 @@ def _length_at(view: memoryview, at: int) -> int:
 
 
 def _ends_inside(tail: bytes, batch: int) -> bool:
-    """Tell whether the file ends inside what looks like a record of `batch`, or before it."""
+    """Return whether the file ends before or inside a plausible record of `batch`."""
     if len(tail) < RECORD_HEADER_BYTES:
         return _MAGIC_BYTES.startswith(tail[:4])
     magic, length, of_batch, _, kind, _ = _RECORD.unpack_from(tail)
@@ -288,17 +291,17 @@ def _ends_inside(tail: bytes, batch: int) -> bool:
 
 
 def _valid_after(tail: bytes, offset: int, sequence: int) -> Iterator[tuple[int, int]]:
-    """Yield (offset, batch) of the valid records after a bad place, where `tail` begins."""
+    """Yield (offset, batch) of the valid records in `tail`, which starts with damage."""
     view = memoryview(tail)
     at = tail.find(_MAGIC_BYTES)
     while at >= 0:
-        if (found := _record_at(view, at, sequence, offset)) is not None:
-            yield offset + at, found.batch
+        if (parsed := _record_at(view, at, sequence, offset)) is not None:
+            yield offset + at, parsed.batch
         at = tail.find(_MAGIC_BYTES, at + 1)
 
 
 def _header_is_foreign(data: bytes) -> bool:
-    """Tell whether the header is whole but of another version."""
+    """Return whether a segment header is intact but of another version."""
     head = data[: _SEGMENT.size]
     stored = data[_SEGMENT.size : _SEGMENT.size + 4]
     return (

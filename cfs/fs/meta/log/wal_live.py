@@ -1,4 +1,4 @@
-"""Which records of the log still matter to a group, and in which segment its entries lie.
+"""Tracks the log records that each group still needs, and their segments.
 
 The log keeps one `Live` per group, changed by every durable record in order. A new segment repeats
 state, mark and journal records from it; entries in a segment about to go are found by it.
@@ -24,7 +24,7 @@ class Span(msgspec.Struct):
 
 
 class Live(msgspec.Struct):
-    """What a checkpoint must repeat for a group, and where its entries lie, in index order."""
+    """A group's state for the next checkpoint, and its entries' segments in index order."""
 
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
@@ -63,7 +63,7 @@ class Live(msgspec.Struct):
 
 
 def _cut(spans: list[Span], start: int) -> None:
-    """Forget everything from index `start` on."""
+    """Remove the entries from index `start` on from the spans."""
     while spans and spans[-1].first >= start:
         spans.pop()
     if spans and spans[-1].last >= start:
@@ -71,7 +71,7 @@ def _cut(spans: list[Span], start: int) -> None:
 
 
 def _drop(spans: list[Span], index: int) -> None:
-    """Forget everything up to `index`."""
+    """Remove the entries up to `index` from the spans."""
     gone = 0
     while gone < len(spans) and spans[gone].last <= index:
         gone += 1
@@ -88,7 +88,7 @@ def _extend(spans: list[Span], first: int, last: int, sequence: int) -> None:
 
 
 def _move(spans: list[Span], first: int, last: int, sequence: int) -> None:
-    """Note that live entries `first..last`, or what is left of them, now lie in `sequence`."""
+    """Record that the live entries `first..last` were copied to segment `sequence`."""
     before = [s for s in spans if s.last < first]
     after = [s for s in spans if s.first > last]
     for span in spans:

@@ -1,4 +1,4 @@
-"""What the records of the write-ahead log say together, group by group, as they are read again."""
+"""Rebuilds each group's Raft log from the records of the write-ahead log."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from cfs.fs.meta.log.wal_live import NO_SNAPSHOT
 
 
 class Replayed(msgspec.Struct, kw_only=True):
-    """One group as the log gives it back."""
+    """One group's Raft state and entries, as recovered from the log."""
 
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
     entries: list[Entry] = []
-    """Consecutive, the first one right after `snapshot.index`."""
+    """Consecutive entries, starting right after `snapshot.index`."""
     doubtful: bool = False
     journals: dict[int, JournalRecord] = {}
-    """Records by their serial numbers."""
+    """Journal records by serial number."""
 
 
 class Replay:
-    """A group while its records go by."""
+    """Accumulates one group's records during replay."""
 
     def __init__(self) -> None:
         self.result = Replayed()
@@ -34,7 +34,7 @@ class Replay:
         self.last = 0
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Take entries without replacing others."""
+        """Add entries without truncating later ones."""
         self.entries.update((entry.index, entry) for entry in entries)
         self.last = max(self.last, entries[-1].index)
 
@@ -45,7 +45,7 @@ class Replay:
         self.last = min(self.last, start - 1)
 
     def finish(self, group: int) -> Replayed:
-        """Give the result. Raises Corrupt when an entry is missing."""
+        """Return the recovered log. Raises Corrupt if an entry is missing."""
         result = self.result
         first = result.snapshot.index + 1
         for index in range(first, first + len(self.entries)):
@@ -56,16 +56,16 @@ class Replay:
 
 
 def replay_record(  # noqa: C901 - one branch a kind
-    found: dict[int, Replay], record: Record
+    replays: dict[int, Replay], record: Record
 ) -> None:
-    """Take the next record of the log in."""
+    """Apply the next log record to its group's replay."""
     kind, group, body = record
     if kind is Kind.REMOVE:
-        found.pop(group, None)
+        replays.pop(group, None)
         return
-    replay = found.get(group)
+    replay = replays.get(group)
     if replay is None:
-        replay = found[group] = Replay()
+        replay = replays[group] = Replay()
     match kind:
         case Kind.STATE:
             replay.result.state = body

@@ -1,13 +1,13 @@
-"""Applies what is committed to the state of one group, or takes over what the leader made of it.
+"""Applies committed entries to a group's state, or adopts the leader's outcome.
 
-Any replica can work out what an entry changes, and that is most of a metadata node's work. But the
-leader has done it before anybody else hears that the entry is committed, so the *outcome* goes
-along with that word, and a replica whose records are what the leader's were takes it over. Records,
-applied index and digest are then as if it had applied the entry itself.
+Executing entries is most of a metadata node's work. The leader executes an entry before any
+follower learns that it is committed, so it sends the resulting changes, the *outcome*, with the
+commit notice. A replica whose state matches the leader's previous state adopts them. Its records,
+applied index and digest are then the same as if it had executed the entry.
 
-Nothing depends on it: an outcome that is lost, late, too long or of another state is worked out
-here. Every `OWN_EVERY`th entry is, by every replica: if they do not work alike their digests part,
-which a scrub notices (`examiner`).
+This is only an optimisation: if an outcome is lost, late, too large or based on another state, the
+replica executes the entry. Every replica executes every `OWN_EVERY`th entry, so replicas that
+behave differently get different digests, which a scrub detects (`examiner`).
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ from cfs.fs.meta.state.state import GroupState, State
 
 OWN_EVERY = 16
 COMMAND_BYTES_MAX = 32 << 10
-"""Of a longer command nothing is sent: it is the bytes of files, which are less work to apply than
-to send again. A full request of creations has 10 KiB."""
+"""No outcome is sent for a longer command.
+
+It holds file data, which is cheaper to apply than to send again. A full request of creates is 10
+KiB.
+"""
 OUTCOME_BYTES_MAX = 256 << 10
-"""Nor is a longer outcome sent; that of a full request of creations is half as long."""
+"""Longer outcomes are not sent; that of a full request of creates is half this size."""
 EXPECTED_MAX = 16
 """Outcomes kept until their entries are committed here; as a rule there is one."""
 
 
 class Outcome(msgspec.Struct, frozen=True, array_like=True):
-    """What an entry changed of its group's records, given the state with the digest `before`."""
+    """The record changes that an entry makes to the state with digest `before`."""
 
     group: int
     index: int
@@ -46,7 +49,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True):
     before: bytes
     changes: Changes
     after: bytes = b""
-    """The digest then; earlier releases do not tell it."""
+    """The state digest after the changes; empty from earlier releases."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -54,28 +57,28 @@ _decode = msgspec.msgpack.Decoder(Outcome).decode
 
 
 def decode_outcome(data: bytes) -> Outcome:
-    """Read an outcome. Raises Malformed."""
+    """Decode an entry's outcome. Raises Malformed."""
     try:
         return _decode(data)
     except UNREADABLE as error:
-        raise Malformed(f"no outcome: {error}") from error
+        raise Malformed(f"invalid outcome: {error}") from error
 
 
 class Node(Protocol):
-    """What an applier uses of its `Host`."""
+    """The part of `Host` that an applier uses."""
 
     state: State
     outbox: Outbox
 
 
 class Applier:
-    """One replica's."""
+    """Applies the committed entries of one replica."""
 
     def __init__(
         self, host: Node, state: GroupState, commands: StateMachine, waiters: Waiters
     ) -> None:
         self.held: list[Entry] = []
-        """Committed entries that wait until the state has room."""
+        """Committed entries that wait for a flush to free memory."""
         self._host = host
         self._state = state
         self._commands = commands
@@ -83,7 +86,7 @@ class Applier:
         self._expected: dict[int, Outcome] = {}
 
     def expect(self, outcome: Outcome) -> None:
-        """Take in what a leader made of an entry that may be committed here soon."""
+        """Store the leader's outcome of an entry that may soon be committed here."""
         expected = self._expected
         if outcome.index > self._state.applied:
             expected[outcome.index] = outcome
@@ -91,7 +94,7 @@ class Applier:
                 del expected[next(iter(expected))]
 
     def apply(self, entries: Sequence[Entry], peers: Collection[int]) -> None:
-        """Apply entries in their order and answer who waits; tell `peers` of the outcomes."""
+        """Apply entries in order, wake their waiters and send the outcomes to `peers`."""
         if self.held or self._host.state.full:
             self.held += entries
             return
@@ -109,17 +112,17 @@ class Applier:
             elif entry.kind is EntryKind.MARK:
                 state.mark(int.from_bytes(entry.data, "big"))
             state.advance(entry.index, entry.term, config)
-            self._answer(entry, result)
+            self._wake_proposer(entry, result)
         self._waiters.applied(state.applied)
 
     def go_on(self, peers: Collection[int]) -> None:
-        """Apply what was held, if there is room."""
+        """Apply the held entries unless the in-memory state is still full."""
         if self.held and not self._host.state.full:
             held, self.held = self.held, []
             self.apply(held, peers)
 
     def _run(self, entry: Entry, peers: Collection[int]) -> Any:
-        """Change the state as a command says; give its result unless nobody here waits for it."""
+        """Execute a command and return its result, or adopt its outcome and return None."""
         state, index = self._state, entry.index
         outcome = self._expected.pop(index, None) if self._expected else None
         if (
@@ -136,14 +139,12 @@ class Applier:
         result = self._commands.apply(transaction, index, entry.data)
         transaction.commit()
         if peers and index % OWN_EVERY and len(entry.data) <= COMMAND_BYTES_MAX:
-            told = Outcome(
-                state.group, index, entry.term, before, transaction.changes, state.digest
-            )
-            if len(data := _encode(told)) <= OUTCOME_BYTES_MAX:
+            own = Outcome(state.group, index, entry.term, before, transaction.changes, state.digest)
+            if len(data := _encode(own)) <= OUTCOME_BYTES_MAX:
                 self._host.outbox.tell(peers, data)
         return result
 
-    def _answer(self, entry: Entry, result: Any) -> None:
+    def _wake_proposer(self, entry: Entry, result: Any) -> None:
         proposed = self._waiters.proposals.pop(entry.index, None)
         if proposed is None:
             return
@@ -155,5 +156,5 @@ class Applier:
 
 
 def unknown(group: int) -> Unavailable:
-    """Say that a proposal may or may not take effect."""
+    """Return the error for a proposal that may or may not take effect."""
     return Unavailable(f"group {group}: leadership was lost in flight; outcome unknown")

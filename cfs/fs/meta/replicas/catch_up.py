@@ -8,7 +8,7 @@ Appends, which replicas of every release accept, until the peer is within the lo
 Invariant: the backlog holds every entry between the lowest retained index and the log's base.
 
 Retention lasts for the leader's term, so a peer that falls behind again needs no second snapshot.
-It ends earlier when the peer is silent or the disk has no room; the machine then asks for another
+It ends earlier when the peer is silent or the disk is full; the machine then asks for another
 snapshot.
 
 A peer normally applies entries faster than clients produce them. If it does not, the leader slows
@@ -38,13 +38,13 @@ _LOG = structlog.get_logger()
 TIMEOUT_S = 30.0
 """Nothing is retained for a peer that is silent, or accepts none of its backlog, for this long."""
 WRITE_SHARE = 0.75
-"""Clients may write this much for each byte of backlog that a peer accepts after its snapshot..."""
+"""Bytes that clients may write per byte of backlog that a catching-up peer accepts."""
 WRITE_BYTES_PER_S_MIN = 64 << 10
-"""...and this much in any case..."""
+"""The write rate that clients keep however slowly a peer catches up."""
 DELAY_S_MAX = 2.0
-"""...and no request waits longer than this..."""
+"""The longest that throttling delays a request."""
 STALL_S = 10.0
-"""...nor does any wait for a peer that has accepted nothing for this long."""
+"""Clients are not throttled for a peer that has accepted nothing for this long."""
 _POLL_S = 0.01
 
 
@@ -140,7 +140,7 @@ class CatchUp:
         self._retained(group).pop(peer, None)
 
     def covers(self, group: Group, peer: int) -> bool:
-        """Tell whether `peer` has confirmed a log that the retained entries continue."""
+        """Return whether `peer` has confirmed a log that the retained entries continue."""
         after = self._retained(group).get(peer)
         return after is not None and 0 < after <= group.machine.match(peer)
 
@@ -177,7 +177,7 @@ class CatchUp:
                     if needed >= base:
                         await self._close(group)
                     else:
-                        self._check_room()
+                        self._check_space()
                         await self._host.threads.run(backlog.discard, needed)
                 except (OSError, NoSpace) as error:
                     await self._abandon(group, error)
@@ -202,9 +202,9 @@ class CatchUp:
                 feed.note(position)
                 if feed.stalled_s >= TIMEOUT_S:
                     raise Unavailable(f"group {group.group}: node {peer} accepts no entries")
-                room = settings.log_bytes_max - feed.in_flight_bytes
-                if feed.sent < group.machine.base.index and room >= settings.log_bytes_max // 2:
-                    feed.sent = await self._send_batches(group, peer, feed.sent, room)
+                window = settings.log_bytes_max - feed.in_flight_bytes
+                if feed.sent < group.machine.base.index and window >= settings.log_bytes_max // 2:
+                    feed.sent = await self._send_batches(group, peer, feed.sent, window)
                 else:
                     await trio.sleep(_POLL_S)
         finally:
@@ -259,12 +259,12 @@ class CatchUp:
 
     async def _append(self, group: Group, term: int, entries: Sequence[raft.Entry]) -> None:
         host = self._host
-        self._check_room()
+        self._check_space()
         if group not in self._backlogs:
             self._backlogs[group] = await host.threads.run(Backlog, host.log.directory)
         await host.threads.run(self._backlogs[group].append, term, entries)
 
-    def _check_room(self) -> None:
+    def _check_space(self) -> None:
         """Raise NoSpace once backlogs take half of the space that would be free without them."""
         if self._host.room.lacks or self.backlog_bytes > self._host.log.directory.usage()[1]:
             raise NoSpace("the disk of the write-ahead log has too little free space")

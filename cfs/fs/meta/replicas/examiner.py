@@ -1,6 +1,6 @@
-"""What a metadata node says of its replicas when scrub asks: digests, recounts, its log.
+"""Serves scrub's checks of local replicas: digests, full verification, the log.
 
-Recounting reads every record on disk in a thread, from one instant of LMDB.
+Full verification reads every record from one LMDB view, in a thread.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from cfs.net.handlers import Context, Handler
 class Examiner:
     """Answers `meta.digest` and `meta.rebuild`."""
 
-    def __init__(self, host: Host, note: Note) -> None:
+    def __init__(self, host: Host, marker: Note) -> None:
         self._host = host
-        self._note = note
+        self._marker = marker
         self.handlers: Mapping[str, Handler] = {
             "meta.digest": self._digest,
             "meta.rebuild": self._rebuild,
@@ -34,7 +34,7 @@ class Examiner:
         if group is None:
             raise NotFound(f"group {request.group} has no replica on node {host.node}")
         damage = log_damage = ""
-        mended = False
+        repaired = False
         if request.recount:
             await host.flush()
             try:
@@ -45,16 +45,16 @@ class Examiner:
             log_damage = await host.threads.run(host.log.damage)
             if log_damage and request.mend:
                 await host.flush()
-                mended = host.renew_log() and not await host.threads.run(host.log.damage)
+                repaired = host.renew_log() and not await host.threads.run(host.log.damage)
         return DigestReply(
             digests=group.state.digests,
             applied=group.applied,
             term=group.term,
             damage=damage,
             log_damage=log_damage,
-            log_mended=mended,
+            log_mended=repaired,
         )
 
     async def _rebuild(self, _context: Context, request: RebuildReplica, _payload: Any) -> Empty:
-        await rebuild(self._host, request.group, self._note)
+        await rebuild(self._host, request.group, self._marker)
         return Empty()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from cfs.fs.meta.replicas.host import Host
 
 TICK_STALE_MS_MAX = 75
-"""A lease judged at a Tick older than this is judged anew; `Settings.lease_margin_ms` covers it."""
+"""The leader lease needs a Tick at most this old; `lease_margin_ms` covers the gap."""
 _EVENTS_MAX = 65536
 """Messages that wait for a paused group; more are dropped, as a network might."""
 _HELD_LOGS_MAX = 4
@@ -51,7 +51,7 @@ _HELD_LOGS_MAX = 4
 
 
 class Group:
-    """A replica. `state` reads what is applied; consistent between awaits."""
+    """A replica of a Raft group. `state` is the applied state, consistent between awaits."""
 
     def __init__(
         self, host: Host, machine: Machine, commands: StateMachine, state: GroupState,
@@ -65,12 +65,12 @@ class Group:
         self.paused = False
         self.removed = False
         self.doubtful = machine.doubtful
-        """The log lost its tail, and no leader has made up for its entries and journals since."""
+        """Whether the log lost its tail and no leader has yet made up for the loss."""
         self.journals = Records(state, host.writer, journals)
         self.replayed: Callable[[], AbstractAsyncContextManager[None]] = self._not_served
-        """Within it the log has all that was synced: `Replayer.replayed` of the led shard."""
+        """A context in which all synced journal records are in the log; see `Replayer`."""
         self.stopped: Callable[[float], None] = lambda _seconds: None
-        """Told how long this process was not run."""
+        """A callback that receives how long this process was suspended."""
         self._host = host
         self._inbox: list[raft.Event] = []
         self._scheduled = self._stepping = self._reading = self._lease_known = False
@@ -80,16 +80,16 @@ class Group:
         self._waiters = Waiters()
         self.applier = Applier(host, state, commands, self._waiters)
         self._watchers: list[Callable[[Group], None]] = []
-        self._told: tuple[str, int, int | None] = (machine.role, machine.term, machine.leader)
+        self._notified: tuple[str, int, int | None] = (machine.role, machine.term, machine.leader)
         self._tick_ms = -(1 << 30)
         self._stale_ms = min(TICK_STALE_MS_MAX, host.settings.lease_margin_ms // 2)
         self._progress = trio.lowlevel.ParkingLot()
 
-    # --- what it is
+    # --- properties
 
     @property
     def role(self) -> str:
-        """follower, candidate, leader or learner."""
+        """The Raft role: follower, candidate, leader or learner."""
         return self.machine.role
 
     @property
@@ -104,32 +104,32 @@ class Group:
 
     @property
     def is_leader(self) -> bool:
-        """Tell whether this replica leads; others may already lead a later term."""
+        """Whether this replica is leader; another may already lead a later term."""
         return self.machine.role == "leader"
 
     @property
     def others_over_s(self) -> float:
-        """When, in trio time, all earlier leaders had stopped answering; now, at the latest."""
+        """The trio time by which all earlier leaders had stopped serving; at most now."""
         return self.machine.others_over_ms / 1000
 
     @property
     def applied(self) -> int:
-        """Index that `state` shows."""
+        """The index of the last entry applied to `state`."""
         return self.state.applied
 
     @property
     def level(self) -> int:
-        """What may be proposed; see `cfs.core.levels`."""
+        """The group's feature level; see `cfs.core.levels`."""
         return self.state.level
 
     @property
     def has_journals(self) -> bool:
-        """Tell whether clients may have sent records to this group's replicas."""
+        """Whether clients may have sent journal records to this group's replicas."""
         return self.group != ROOT_GROUP and self.state.level >= levels.JOURNALS
 
     @property
     def config(self) -> raft.Config:
-        """The membership in force."""
+        """The current membership."""
         return self.machine.config
 
     @property
@@ -147,10 +147,10 @@ class Group:
         """Multiset hash of all records at `applied`, 16 bytes; equal on equal replicas."""
         return self.state.digest
 
-    # --- what services ask of it
+    # --- interface for services
 
     async def propose(self, command: bytes) -> tuple[int, Any]:
-        """Replicate a command; give (index, its result) once it is applied here.
+        """Replicate a command; return (index, result) once it is applied here.
 
         Raises NotLeader (no effect), Unavailable (unknown, unless `detail["taken"]` is False), and
         FsError (E2BIG) for one that is too long for the log.
@@ -162,30 +162,36 @@ class Group:
                 errno.E2BIG,
                 f"a command of {len(command)} bytes is too long for the log: change less at a time",
             )
-        answer: tuple[int, Any] = await self._ask(
+        result: tuple[int, Any] = await self._submit(
             lambda token: raft.Propose(token=token, data=command)
         )
-        return answer
+        return result
 
     async def rise(self, level: int) -> None:
-        """Have the group be at this level, at least. Raises NotLeader, Unavailable (unknown)."""
+        """Raise the group's feature level to at least `level`.
+
+        Raises NotLeader, or Unavailable if the outcome is unknown.
+        """
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
         if self.state.level < level:
-            await self._ask(
+            await self._submit(
                 lambda token: raft.Propose(token=token, data=bytes([level]), kind=EntryKind.LEVEL)
             )
 
     async def mark(self, number: int) -> None:
-        """Remember this moment; see `tracker`. Raises NotLeader, Refused (level), Unavailable."""
+        """Mark a recovery point in the log; see `tracker`.
+
+        Raises NotLeader, Unavailable, or Refused if the feature level is too low.
+        """
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
-        levels.require(levels.SITES, self.state.level, "following another site")
+        levels.require(levels.SITES, self.state.level, "site replication")
         data = number.to_bytes(8, "big")
-        await self._ask(lambda token: raft.Propose(token=token, data=data, kind=EntryKind.MARK))
+        await self._submit(lambda token: raft.Propose(token=token, data=data, kind=EntryKind.MARK))
 
     def readable(self) -> bool:
-        """Tell whether `state` may be read as it is: a leader under its lease, all applied."""
+        """Return whether `state` is current: the leader lease holds and all is applied."""
         if not self.ready or self.paused:
             return False
         now_ms = self._host.now_ms()
@@ -205,7 +211,7 @@ class Group:
         if self.machine.role != "leader":
             raise self._not_leader(self.machine.leader)
         self._reading = True
-        await self._ask(lambda token: raft.Read(token=token))
+        await self._submit(lambda token: raft.Read(token=token))
         return self.state.applied
 
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
@@ -215,7 +221,7 @@ class Group:
             raise self._not_leader(self.machine.leader)
         if not (self.machine.config_settled and self.machine.config == wanted):
             async with self.replayed():  # a majority of other voters would not have the records
-                await self._ask(
+                await self._submit(
                     lambda token: raft.ProposeConfig(token=token, voters=voters, learners=learners)
                 )
         while not (self.machine.config_settled and self.machine.config == wanted):
@@ -235,7 +241,7 @@ class Group:
         raise Unavailable(f"group {self.group}: node {peer} did not take over in time")
 
     async def recount(self) -> None:
-        """Read every record on disk. Raises Unavailable when that shows damage: the node stops."""
+        """Verify every record on disk. On damage, stop the node and raise Unavailable."""
         host = self._host
         await host.flush()
         try:
@@ -244,7 +250,7 @@ class Group:
             raise host.state.damaged(error) from error
 
     def end_doubt(self) -> None:
-        """Note that nothing counts any more that this replica may have lost."""
+        """Clear `doubtful`, once nothing that this replica may have lost still matters."""
         if self.doubtful and not self.removed:
             self.doubtful = False
             self._host.lift_doubt(self)
@@ -253,7 +259,7 @@ class Group:
         """Call `callback` whenever role, term, leader or `ready` has changed."""
         self._watchers.append(callback)
 
-    # --- what the host drives
+    # --- interface for the host
 
     def _push(self, event: raft.Event) -> None:
         self._inbox.append(event)
@@ -262,11 +268,11 @@ class Group:
             self._host.schedule(self)
 
     def hear(self, event: raft.Event) -> None:
-        """Take an event in for the next turn."""
-        if not isinstance(event, raft.Received) or self._has_room_for(event.message):
+        """Queue a Raft event for the host's next turn."""
+        if not isinstance(event, raft.Received) or self._can_queue(event.message):
             self._push(event)
 
-    def _has_room_for(self, message: raft.AnyMessage) -> bool:
+    def _can_queue(self, message: raft.AnyMessage) -> bool:
         if self.applier.held and type(message) is raft.Append:
             bytes_max = _HELD_LOGS_MAX * self._host.settings.log_bytes_max
             if self.machine.log_bytes > bytes_max:
@@ -274,7 +280,7 @@ class Group:
         return len(self._inbox) < _EVENTS_MAX
 
     def run(self) -> None:
-        """Step everything that came in; in the host's turn."""
+        """Step all queued events; called in the host's turn."""
         self._scheduled = False
         if self.paused or self.removed:
             return
@@ -290,7 +296,7 @@ class Group:
             self.step(events)
 
     def saved(self, number: int) -> None:
-        """Note that the log holds a save: what waited for it goes."""
+        """Record that a save is durable and execute the effects that waited for it."""
         self._durable_save = number
         deferred = self._deferred
         while deferred and deferred[0][0] <= number:
@@ -309,19 +315,19 @@ class Group:
             self.wake()
 
     def wake(self) -> None:
-        """Have `run` called in the next turn."""
+        """Schedule `run` for the next turn."""
         if not self._scheduled:
             self._scheduled = True
             self._host.schedule(self)
 
     def fail_all(self, reason: str) -> None:
-        """Answer every waiter Unavailable: this replica goes away."""
+        """Fail every waiter with Unavailable, because this replica is stopping."""
         self._waiters.fail_all(Unavailable(f"group {self.group}: {reason}"))
         self._progress.unpark_all()
 
-    # --- within
+    # --- private
 
-    async def _ask(self, event_of: Callable[[int], raft.Event]) -> Any:
+    async def _submit(self, event_of: Callable[[int], raft.Event]) -> Any:
         if self.removed or self._host.stopped:
             raise Unavailable(f"group {self.group}: this replica is stopping", taken=False)
         token = self._host.next_token()
@@ -329,7 +335,7 @@ class Group:
         return await self._waiters.park(token)
 
     def step(self, events: list[raft.Event]) -> None:
-        """Give the machine events and do what it decides. Raises what a state machine raises."""
+        """Step the Raft machine and execute its effects. State machine errors propagate."""
         assert not self._stepping
         self._stepping = True
         self._lease_known = False
@@ -363,7 +369,7 @@ class Group:
         self._notice_role()
 
     def _caught_up(self) -> None:
-        """End the doubt, unless records of journals may be lost, too: see `journal.service`."""
+        """Clear `doubtful`, unless journal records may be lost too; see `journal.service`."""
         if self.state.term == self.machine.term and not self.has_journals:
             self.end_doubt()
 
@@ -411,7 +417,7 @@ class Group:
             self._host.want_flush()
 
     def _peers(self) -> frozenset[int]:
-        """Give those who are to be told what this replica makes of entries: a leader's others."""
+        """Return the nodes to send outcomes to: the other members, if this replica leads."""
         machine = self.machine
         if machine.role != "leader":
             return frozenset()
@@ -421,11 +427,11 @@ class Group:
         machine = self.machine
         now = (machine.role, machine.term, machine.leader)
         leads = now[0] == "leader"
-        changed = now != self._told
+        changed = now != self._notified
         if changed:
-            was = self._told
-            self._told = now
-            if self.ready or (was[0] == "leader" and (not leads or was[1] != now[1])):
+            previous = self._notified
+            self._notified = now
+            if self.ready or (previous[0] == "leader" and (not leads or previous[1] != now[1])):
                 self.ready = False
                 self._waiters.fail_taken(unknown(self.group))
         if leads and not self.ready and self.state.term == now[1] and self.state.applied:
@@ -436,7 +442,7 @@ class Group:
                 callback(self)
 
     def _not_leader(self, leader: int | None) -> NotLeader:
-        return NotLeader(f"group {self.group}: ask node {leader}", leader=leader)
+        return NotLeader(f"group {self.group}: the leader is node {leader}", leader=leader)
 
     def _refusal(self, leader: int | None) -> Exception:
         if leader == self._host.node:

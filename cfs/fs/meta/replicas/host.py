@@ -1,21 +1,22 @@
 """Runs every Raft replica of a metadata node on one log, one state and one event loop.
 
-Decides when machines are stepped and when their effects happen; `group` executes effects. The loop:
+Decides when machines are stepped and when their effects happen; `group` executes the effects.
 
-1. Messages, proposals and ticks are put into groups' inboxes and the group is scheduled.
-2. The pump runs a *turn*, after every task that was ready: it steps each scheduled group once with
-   all its events, hands each node's messages to the sender in one batch, and gives what must be
-   saved, of all groups, to the log's thread as one batch, if that is idle; else it goes with the
-   next one (`log_writer`).
-3. When a batch is durable, what waited for it is released and the groups are stepped again.
+1. Messages, proposals and ticks go into a group's inbox, and the group is scheduled.
+2. After all ready tasks have run, the pump runs a *turn*. It steps each scheduled group once with
+   all its events and sends each node's messages as one batch. All groups' saves go to the log
+   thread as one batch, or join the next batch if the thread is busy (`log_writer`).
+3. When a batch is durable, the effects that waited for it run and the groups are stepped again.
 
-A flusher moves applied state to LMDB every `FLUSH_S` or when the overlay is large; after it logs
-are compacted. Snapshots leave and arrive in tasks of their own; installing one pauses its group.
+A flusher moves applied state to LMDB every `FLUSH_S` or when the overlay is large, and then
+compacts the logs. Snapshots are sent and received in separate tasks; installing one pauses its
+group.
 
-Stopping: when the log or the state cannot be made durable, `run` raises LogFailed or the store's
-error and nothing more is answered: what a failed sync left on the disk is unknown. A state machine
-that raises is a bug, and ends `run` likewise, before anything of that command shows. A full disk is
-no failure (`disk_room`): nothing was written, so it is tried again until there is room.
+If the log or the state cannot be made durable, `run` raises LogFailed or the store's error and
+nothing more is acknowledged, because the disk's contents are unknown after a failed sync. An
+exception in a state machine is a bug and also ends `run`, before any change of that command is
+visible. A full disk is not a failure (`disk_space`): nothing was written, so the write is retried
+until there is space.
 """
 
 from __future__ import annotations
@@ -84,11 +85,11 @@ class Host:
         self.threads = threads
         self.sender = send
         self.flush_lock = trio.Lock()
-        """Held by whoever flushes, installs or removes: one at a time changes LMDB's groups."""
+        """Serialises flushes, snapshot installs and removals, which change LMDB's groups."""
         self.stopped = False
         self.nursery: trio.Nursery | None = None
         self.log = log
-        """For its sizes and `torn`; nobody else writes to it."""
+        """The write-ahead log, exposed for its sizes and `torn`; only the host writes it."""
         self._machines = machines
         self._seed = seed
         self.writer = LogWriter(log, self._written, inline=threads if inline_log else None)
@@ -115,9 +116,9 @@ class Host:
         return self._groups
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Own all tasks until cancelled; then save what is pending and flush the state.
+        """Run all tasks until cancelled, then write pending records and flush the state.
 
-        Raises LogFailed or Corrupt when going on would not be durable.
+        Raises LogFailed or Corrupt if durability can no longer be guaranteed.
         """
         used = {group.slot for group in self.state.groups.values()}
         await self.threads.run(wipe_orphans, self.state.store, used)
@@ -145,9 +146,10 @@ class Host:
                     await self.flush()
 
     def create(self, group: int, voters: tuple[int, ...]) -> Group:
-        """Begin a replica, durably; blocks the loop for one sync. No voters: it waits for a leader.
+        """Durably create a replica, blocking the loop for one sync.
 
-        A group that is here already is returned as it is. Raises NoSpace: nothing was done.
+        Without voters it waits for a leader. An existing replica is returned unchanged. Raises
+        NoSpace, in which case nothing was created.
         """
         if (existing := self._groups.get(group)) is not None:
             return existing
@@ -168,7 +170,7 @@ class Host:
         return self.begin(group, Replayed(snapshot=snapshot), new=waits)
 
     async def remove(self, group: int) -> None:
-        """Forget a replica and its state, durably on return."""
+        """Durably remove a replica and its state."""
         replica = self._groups.get(group)
         if replica is None:
             return
@@ -193,10 +195,10 @@ class Host:
         self.state.reserved.discard(slot)
 
     def renew_log(self) -> bool:
-        """Write all that the log must hold into a new segment, and remove the old ones.
+        """Rewrite the log's live contents from memory into a new segment; remove the old ones.
 
-        For a log that is damaged on the disk, or whose space is needed: its contents are in memory.
-        Blocks the loop. False: not now, ask again. Raises LogFull, LogFailed.
+        Repairs a log that is damaged on disk, or frees its space. Blocks the loop. Returns False if
+        it must be retried later. Raises LogFull, LogFailed.
         """
         records: list[Record] = []
         for number, group in self._groups.items():
@@ -212,7 +214,7 @@ class Host:
         return alone
 
     def on_raft_messages(self, context: Any, request: RaftMessages, payload: Any) -> Empty:
-        """Take in a peer's messages. Raises Malformed."""
+        """Deliver a peer's Raft messages to their groups. Raises Malformed."""
         del context, payload
         if self.nursery is None:
             return Empty()
@@ -225,7 +227,7 @@ class Host:
             try:
                 message = raft.decode(data)
             except UNREADABLE as error:
-                raise Malformed(f"no raft message: {error}") from error
+                raise Malformed(f"invalid Raft message: {error}") from error
             if message.sender != request.sender:
                 raise Malformed(f"node {request.sender} sent a message of node {message.sender}")
             if (group := self._groups.get(message.group)) is not None:
@@ -233,7 +235,7 @@ class Host:
         return Empty()
 
     async def on_snapshot_chunk(self, context: Any, request: SnapshotChunk, payload: Any) -> Empty:
-        """Take in a piece; the answer to the last one means installed, durably."""
+        """Receive a snapshot piece; the reply to the last means it is durably installed."""
         del context
         group = self._groups.get(request.group)
         if group is None or self.nursery is None:
@@ -244,7 +246,7 @@ class Host:
     # --- for groups and transfers
 
     def schedule(self, group: Group) -> None:
-        """Have `group.run` called in the next turn."""
+        """Schedule `group.run` for the next turn."""
         self._scheduled.append(group)
         if not self._turning:
             self._wake_pump()
@@ -254,12 +256,12 @@ class Host:
         return int(trio.current_time() * 1000)
 
     def next_token(self) -> int:
-        """Give the number of a new question to a machine."""
+        """Return a new token that identifies a proposal or read."""
         self._token += 1
         return self._token
 
     def lift_doubt(self, group: Group) -> None:
-        """Note that a replica that lost its tail has caught up."""
+        """Record in the log that a replica with a torn tail has caught up."""
         self.writer.add(Record(Kind.DOUBT, group.group, False))
 
     def reset_log(self, group: Group, meta: raft.SnapshotMeta) -> None:
@@ -279,7 +281,7 @@ class Host:
         """Step a group outside a turn, for an answer that must not wait."""
         try:
             group.step(events)
-            self._let_go()
+            self._submit_output()
         except Exception as bug:  # noqa: BLE001 - `run` raises it
             self.fail(bug)
 
@@ -297,7 +299,7 @@ class Host:
             await self.flush_locked()
 
     async def flush_locked(self) -> None:
-        """Do `flush` for who holds the lock. Raises NoSpace: all is as before, try again."""
+        """Flush while already holding `flush_lock`. Raises NoSpace, which changes nothing."""
         await self.room.flush(self.state, self.threads)
 
     # --- the loop
@@ -323,7 +325,7 @@ class Host:
             trio.lowlevel.reschedule(self._pump)
 
     def _turn(self, saves: Mapping[Group, int] | None = None) -> None:
-        """Release what waited for `saves`, step every scheduled group, let go what that gave."""
+        """Complete `saves`, step every scheduled group, then send messages and write the log."""
         if self.stopped:
             return
         self._turning = True
@@ -335,7 +337,7 @@ class Host:
             scheduled, self._scheduled = self._scheduled, []
             for group in scheduled:
                 group.run()
-            self._let_go()
+            self._submit_output()
         except Exception as bug:  # noqa: BLE001 - `run` raises it
             self.fail(bug)
         finally:
@@ -343,12 +345,12 @@ class Host:
         if self._scheduled:
             self._wake_pump()
 
-    def _let_go(self) -> None:
+    def _submit_output(self) -> None:
         self.outbox.let_go(self.sender)
         self.writer.submit()
 
     def _written(self, saves: Mapping[Group, int], error: LogFailed | None) -> None:
-        """Go on after a batch; trio calls it in the loop, so nothing may be raised."""
+        """Handle a finished log batch. Runs as a trio callback, so it must not raise."""
         if error is not None:
             self.fail(error)
         else:
@@ -360,7 +362,7 @@ class Host:
                 await self._flush_now.wait()
             self._flush_now = trio.Event()
             try:
-                with suppress(NoSpace, LogFull):  # tried again; `disk_room` says so
+                with suppress(NoSpace, LogFull):  # retried; `disk_space` reports it
                     await self.flush()
                     if self.log.reserve_spent and not self.room.blocked:
                         self.renew_log()
@@ -381,7 +383,11 @@ class Host:
             self.writer.submit()
 
     def _compact(self, group: Group, *, pressed: bool) -> None:
-        """Let go of log that LMDB covers. `pressed`: more than the machine, so old segments go."""
+        """Release log entries that are flushed to LMDB.
+
+        `pressed` also releases those still in the machine's memory, so that old segments can be
+        removed.
+        """
         machine, flushed = group.machine, group.state.flushed
         if group.paused:
             return
@@ -397,9 +403,9 @@ class Host:
             self.begin(number, replayed)
 
     def begin(self, number: int, replayed: Replayed, *, new: bool = False) -> Group:
-        """Begin a replica of `state.groups`, in place of what was there; see `rebuild`.
+        """Start the replica of a group in `state.groups`, replacing any existing one.
 
-        `new`: as `Machine` has it.
+        `new` is passed to `Machine`.
         """
         state = self.state.groups[number]
         machine = Machine(

@@ -1,4 +1,4 @@
-"""How a host's messages reach the other metadata nodes: the `Sender` port, and it over the pool.
+"""Sends a host's Raft messages to other metadata nodes through the connection pool.
 
 One turn's messages to a node leave as one one-way `raft.messages`. Nothing waits: when the link
 is down or its queue is full the batch is dropped, which Raft tolerates by design (it asks again);
@@ -17,25 +17,24 @@ from cfs.core.raft import message as raft
 from cfs.net import frame
 
 SNAPSHOT_PIECE_S_MAX = 30.0
-"""A receiver stages a piece in one LMDB transaction; the last one includes the switch."""
+"""Timeout for a snapshot piece: one LMDB transaction, plus the install for the last."""
 MESSAGE_BYTES_MAX = 4 << 20
-"""A batch is split above it, so that one frame never holds up a heartbeat for long."""
+"""Larger batches are split, so that one frame never delays a heartbeat for long."""
 FRAME_BYTES_MAX = frame.MESSAGE_BYTES_MAX - 4096
-"""A batch and the outcomes told with it: what does not fit into a frame is never sent."""
+"""Size limit for a batch plus its outcomes; outcomes that do not fit are dropped."""
 OUTCOMES_MAX = 16
-"""Outcomes that wait for a batch to a node; they go with the word that their entries are committed,
-which is in the next one."""
+"""Outcomes queued per node; they travel with the commit notice in the next batch."""
 
 
 class Sender(Protocol):
-    """What a host needs of the network."""
+    """The network interface that a host uses."""
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
-        """Send without waiting; may lose them. Encoded by `cfs.core.raft.message`, `applier`."""
+        """Send encoded Raft messages and outcomes without waiting; they may be lost."""
         ...
 
     async def send_snapshot(self, node: int, chunk: SnapshotChunk, payload: bytes) -> None:
-        """Deliver a piece. Raises Retryable, DeadlineExceeded, or what the receiver raised."""
+        """Send a snapshot piece. Raises Retryable, DeadlineExceeded or the receiver's error."""
         ...
 
 
@@ -49,12 +48,12 @@ class Link(Protocol):
     async def call(
         self, node: int, method: str, request: Any, payload: bytes = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Call and give (reply, payload)."""
+        """Call a node and return (reply, payload)."""
         ...
 
 
 class Outbox:
-    """What goes to each node at the end of a turn: one batch."""
+    """Collects one turn's outgoing Raft messages into one batch per node."""
 
     def __init__(self) -> None:
         self._messages: dict[int, list[bytes]] = {}
@@ -90,16 +89,19 @@ class PoolSender:
         self._node = node
         self._pool = pool
         self.dropped = 0
-        """Messages that found no link; for metrics."""
+        """The number of messages dropped because they could not be sent, for metrics."""
 
     def send(self, node: int, messages: list[bytes], outcomes: Sequence[bytes] = ()) -> None:
         """See `Sender.send`."""
         for batch in _split(messages):
-            told: tuple[bytes, ...] = ()
+            attached: tuple[bytes, ...] = ()
             if outcomes and _size(batch) + _size(outcomes) <= FRAME_BYTES_MAX:
-                told, outcomes = tuple(outcomes), ()
+                attached, outcomes = tuple(outcomes), ()
             request = RaftMessages(
-                sender=self._node, messages=tuple(batch), outcomes=told, disk_full=self._disk_full()
+                sender=self._node,
+                messages=tuple(batch),
+                outcomes=attached,
+                disk_full=self._disk_full(),
             )
             try:
                 self._pool.post(node, "raft.messages", request)

@@ -1,12 +1,12 @@
-"""Taking a replica from its peers anew: its state is thrown away, its vote is not trusted.
+"""Rebuilds a replica from its peers: its state is discarded and its vote is not trusted.
 
-A replica that starts from nothing while others count it as a voter may have acknowledged entries
-and votes it no longer knows. That is just what a *doubtful* one is (`core.raft.election`): it goes
-on in a term beyond all it can have voted in, and votes for nobody by itself until a leader has
-caught it up. So a rebuild needs no change of members, and the data's safety is never less than with
-this replica gone.
+A voter that starts empty may have acknowledged entries and cast votes that it no longer knows. That
+is exactly a *doubtful* replica (`core.raft.election`): it continues in a term after any that it can
+have voted in, and its vote alone elects no leader until it has caught up. So a rebuild needs no
+membership change, and the data is never less safe than with this replica gone.
 
-Crash-safe by a note in the node's directory: what it names begins empty at the next start, too.
+A marker file in the node's directory makes this crash-safe: the groups listed there also start
+empty after a restart.
 """
 
 from __future__ import annotations
@@ -33,33 +33,34 @@ EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
 
 class Note(Protocol):
-    """Where it is noted which groups begin empty: `cfs.fs.membership.directory.NodeDirectory`."""
+    """Persists the list of groups being rebuilt; implemented by `NodeDirectory`."""
 
     def rebuilding(self) -> dict[int, int]:
-        """Give groups and their terms."""
+        """Return the groups being rebuilt, with their terms."""
         ...
 
     def write_rebuilding(self, terms: dict[int, int]) -> None:
-        """Keep them, durably."""
+        """Durably store the groups being rebuilt, with their terms."""
         ...
 
 
 def begin_empty(log: Wal, state: State, terms: dict[int, int]) -> None:
-    """Have these groups begin empty and doubtful; before a `Host` takes log and state. Blocks."""
+    """Reset these groups to empty and doubtful, before a `Host` is created. Blocks."""
     for group, term in terms.items():
-        known = log.replayed.get(group, Replayed())
-        hard = HardState(term=max(term, known.state.term), vote=0, commit=0)
+        replayed = log.replayed.get(group, Replayed())
+        hard = HardState(term=max(term, replayed.state.term), vote=0, commit=0)
         log.write(_records(group, hard))
-        log.replayed[group] = _empty(hard, known.journals)
+        log.replayed[group] = _empty(hard, replayed.journals)
         if state.groups.pop(group, None) is not None:
             state.store.write([(meta_key(group), None)], sync=True)
         _LOG.warning("replica_begins_empty", group=group, term=hard.term)
 
 
-async def rebuild(host: Host, number: int, note: Note) -> None:
-    """Throw a replica's state away and begin empty, durably on return; its leader sends the rest.
+async def rebuild(host: Host, number: int, marker: Note) -> None:
+    """Durably discard a replica's state, so that its leader sends a fresh copy.
 
-    Raises NotFound, Refused (there are no peers), Unavailable (it leads, and nobody takes over).
+    Raises NotFound, Refused if there are no peers, or Unavailable if it leads and no peer takes
+    over.
     """
     group = host.groups.get(number)
     if group is None:
@@ -71,9 +72,9 @@ async def rebuild(host: Host, number: int, note: Note) -> None:
         await _hand_over(group, others)
     async with host.flush_lock:
         if host.groups.get(number) is not group or group.is_leader:
-            raise Unavailable(f"group {number} changed meanwhile: ask again")
+            raise Unavailable(f"group {number} changed meanwhile: try again")
         with trio.CancelScope(shield=True):
-            await _replace(host, group, note)
+            await _replace(host, group, marker)
 
 
 async def _hand_over(group: Group, others: list[int]) -> None:
@@ -83,16 +84,18 @@ async def _hand_over(group: Group, others: list[int]) -> None:
         except Unavailable:
             continue
         return
-    raise Unavailable(f"group {group.group}: no peer takes the lead, so this replica must stay")
+    raise Unavailable(
+        f"group {group.group}: no peer took over leadership, so this replica must stay"
+    )
 
 
-async def _replace(host: Host, group: Group, note: Note) -> None:
+async def _replace(host: Host, group: Group, marker: Note) -> None:
     number, hard = group.group, HardState(term=group.term, vote=0, commit=0)
-    terms = await host.threads.run(note.rebuilding)
-    await host.threads.run(note.write_rebuilding, {**terms, number: hard.term})
+    terms = await host.threads.run(marker.rebuilding)
+    await host.threads.run(marker.write_rebuilding, {**terms, number: hard.term})
     group.paused = group.removed = True
     group.ready = False
-    group.fail_all("this replica is rebuilt from its peers")
+    group.fail_all("this replica is being rebuilt from its peers")
     for record in _records(number, hard):
         await host.writer.write_through(record)
     slot = host.state.groups.pop(number).slot
@@ -101,14 +104,14 @@ async def _replace(host: Host, group: Group, note: Note) -> None:
     await host.threads.run(lambda: store.write([(meta_key(number), None)], sync=True))
     host.state.create(number, Config())
     host.begin(number, _empty(hard, group.journals.by_serial()))
-    await host.threads.run(note.write_rebuilding, terms)
+    await host.threads.run(marker.write_rebuilding, terms)
     await host.threads.run(wipe, store, slot)
     host.state.reserved.discard(slot)
     _LOG.warning("replica_begins_empty", group=number, term=hard.term)
 
 
 def _empty(hard: HardState, journals: dict[int, JournalRecord]) -> Replayed:
-    """Return what the log holds after `_records`."""
+    """Return the replay result of a log that was reset by `_records`."""
     return Replayed(state=hard, snapshot=EMPTY, doubtful=True, journals=journals)
 
 

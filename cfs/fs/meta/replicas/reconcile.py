@@ -1,4 +1,4 @@
-"""What log and state, opened after a crash, say together: which groups there are, and from where.
+"""Reconciles the write-ahead log with the applied state after a crash.
 
 The log decides which groups exist: creation and removal are its records, and LMDB follows. A state
 ahead of its log comes from a snapshot that was installed while the log had not restarted yet, or
@@ -16,26 +16,26 @@ from cfs.fs.meta.state.state import State
 
 
 def reconcile(log: Wal, state: State) -> dict[int, Replayed]:
-    """Give each group's log as its machine should see it; `state` then holds the same groups.
+    """Return each group's log for its Raft machine, and give `state` the same groups.
 
     Blocks. Takes `log.replayed` over.
     """
-    found, log.replayed = log.replayed, {}
-    for number in [g for g in state.groups if g not in found]:
+    logs, log.replayed = log.replayed, {}
+    for number in [g for g in state.groups if g not in logs]:
         state.store.write([(meta_key(number), None)], sync=True)
         del state.groups[number]
-    for number, replayed in found.items():
-        held = state.groups.get(number)
-        if held is None:
+    for number, replayed in logs.items():
+        group_state = state.groups.get(number)
+        if group_state is None:
             state.create(number, replayed.snapshot.config)
-        elif _log_lacks(replayed, held.flushed):
-            replayed.snapshot, replayed.entries = held.flushed, []
-            log.write([Record(Kind.RESET, number, held.flushed)])
-    return found
+        elif _log_lacks(replayed, group_state.flushed):
+            replayed.snapshot, replayed.entries = group_state.flushed, []
+            log.write([Record(Kind.RESET, number, group_state.flushed)])
+    return logs
 
 
 def _log_lacks(replayed: Replayed, flushed: SnapshotMeta) -> bool:
-    """Tell whether the log does not contain the entry that the state was flushed at."""
+    """Return whether the log lacks the entry at which the state was flushed."""
     position = flushed.index - replayed.snapshot.index - 1
     if position < -1:
         return False

@@ -1,4 +1,4 @@
-"""The time, as Raft machines hear it; a Tick also says how long the host itself was stopped."""
+"""Clock ticks for the Raft machines, which also report how long the host was suspended."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from cfs.fs.meta.replicas.group import Group
 
 TICK_S = 0.1
 LATE_S = 0.25
-"""A Tick so much later than meant says that this process had no processor."""
+"""A tick that is this late means that the process was not getting CPU time."""
 
 
 async def tell_time(groups: Mapping[int, Group]) -> None:
-    """Have all groups that there are hear the time, until cancelled."""
+    """Send periodic ticks to all groups until cancelled."""
     due = trio.current_time()
     while True:
         now = trio.current_time()

@@ -1,6 +1,6 @@
-"""Snapshots between hosts: streaming one out, taking one in, installing it.
+"""Sends, receives and installs Raft snapshots between hosts.
 
-Out: flush, open one instant of LMDB, send pieces one after another, then the entries committed
+Out: flush, open an LMDB read view, send pieces one after another, then the entries committed
 meanwhile (`catch_up`), and tell the machine how it ended. At most one stream per group and peer,
 `OUTGOING_MAX` per node. In: pieces of one stream in order, one stream per group, the newest; any
 other piece is refused and the sender starts over. The last piece is answered once the group shows
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from cfs.fs.meta.replicas.host import Host
 
 OUTGOING_MAX = 2
-"""Streams at once: each holds an LMDB instant open and one piece in memory."""
+"""Concurrent outgoing snapshots; each holds an LMDB view and one piece in memory."""
 
 
 class _Stream:
-    """A snapshot on its way in."""
+    """The state of an incoming snapshot."""
 
     def __init__(self, incoming: Incoming, key: tuple[int, int, int]) -> None:
         self.incoming = incoming
@@ -45,7 +45,7 @@ class _Stream:
 
 
 class Transfers:
-    """All snapshots of a host."""
+    """A host's incoming and outgoing snapshot transfers."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -82,7 +82,7 @@ class Transfers:
                 group.hear(raft.SnapshotSent(peer=peer, ok=ok))
 
     async def receive(self, group: Group, chunk: SnapshotChunk, payload: Any) -> None:
-        """Take a piece in. Raises Unavailable when it does not continue a stream."""
+        """Receive a snapshot piece. Raises Unavailable if it does not continue a stream."""
         stream = self._streams.get(group.group)
         key = (chunk.term, chunk.index, chunk.sender)
         if chunk.sequence == 0:
@@ -90,14 +90,14 @@ class Transfers:
                 self._forget(group.group, stream)
                 self._release_later(stream.incoming.slot)
             elif stream is not None:
-                raise Unavailable(f"group {group.group}: another snapshot is on its way")
+                raise Unavailable(f"group {group.group}: another snapshot is being received")
             stream = await self._begin(group, chunk, key)
             if stream is None:
                 return
         if stream is None or stream.key != key or stream.next_sequence != chunk.sequence:
             raise Unavailable(f"group {group.group}: no such snapshot stream, start over")
         if stream.busy:
-            raise Unavailable(f"group {group.group}: a piece is being taken in, start over")
+            raise Unavailable(f"group {group.group}: a piece is still being stored, start over")
         stream.busy = True
         try:
             await self._host.threads.run(stream.incoming.take, payload)
@@ -115,14 +115,14 @@ class Transfers:
             self._forget(group.group, stream)
 
     def close(self) -> None:
-        """Forget streams; what they staged is wiped when the host opens again."""
+        """Drop incoming streams; their staged records are wiped at the next start."""
         self._streams.clear()
 
-    # --- within
+    # --- private
 
     async def _stream(self, group: Group, peer: int) -> None:
         host = self._host
-        async with host.flush_lock:  # nothing is flushed, hence compacted, beyond the instant
+        async with host.flush_lock:  # nothing is flushed, hence compacted, beyond the view
             await host.flush_locked()
             if group.removed or not group.is_leader:
                 raise Unavailable(f"group {group.group}: no longer the leader")
@@ -213,7 +213,7 @@ class Transfers:
         try_start(self._host.nursery, release)
 
     async def _release(self, slot: int) -> None:
-        """Wipe a slot that nothing points to, then offer it again."""
+        """Wipe an unused state slot and make it available again."""
         state = self._host.state
         if any(group.slot == slot for group in state.groups.values()):
             return

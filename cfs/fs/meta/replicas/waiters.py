@@ -1,7 +1,6 @@
-"""Who waits for a replica: proposals until applied, reads until the state has caught up.
+"""Tasks that wait for a replica to apply a proposal or to reach a read index.
 
-Each waiter has a token and is answered at most once; one that was cancelled is forgotten, and its
-answer, when it comes, goes nowhere.
+Each waiter has a token and is woken at most once. The result for a cancelled waiter is discarded.
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ class Waiters:
     def __init__(self) -> None:
         self.tasks: dict[int, trio.lowlevel.Task] = {}
         self.proposals: dict[int, tuple[int, int]] = {}
-        """Index in the log to (term, token)."""
+        """Pending proposals: (term, token) by log index."""
         self._reads: list[tuple[int, int]] = []
 
     async def park(self, token: int) -> Any:
-        """Wait for the answer to `token`; gives its value or raises its error."""
+        """Wait for the result of `token`; return its value or raise its error."""
         self.tasks[token] = trio.lowlevel.current_task()
 
         def abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
@@ -33,12 +32,12 @@ class Waiters:
         return await trio.lowlevel.wait_task_rescheduled(abort)
 
     def give(self, token: int, value: Any) -> None:
-        """Answer with a value."""
+        """Wake a waiter with a value."""
         if (task := self.tasks.pop(token, None)) is not None:
             trio.lowlevel.reschedule(task, outcome.Value(value))
 
     def refuse(self, token: int, error: Exception) -> None:
-        """Answer with an error."""
+        """Wake a waiter with an error."""
         if (task := self.tasks.pop(token, None)) is not None:
             trio.lowlevel.reschedule(task, outcome.Error(error))
 
@@ -53,7 +52,7 @@ class Waiters:
             self.give(heapq.heappop(reads)[1], None)
 
     def fail_taken(self, error: Exception) -> None:
-        """Answer whoever the log or the state has taken up: leadership is over."""
+        """Fail the proposals and reads that Raft has accepted, after losing leadership."""
         tokens = [token for _, token in self.proposals.values()]
         tokens += [token for _, token in self._reads]
         self.proposals.clear()
@@ -62,7 +61,7 @@ class Waiters:
             self.refuse(token, error)
 
     def fail_all(self, error: Exception) -> None:
-        """Answer everyone: the replica goes away."""
+        """Fail every waiter, because the replica is stopping."""
         self.fail_taken(error)
         for token in list(self.tasks):
             self.refuse(token, error)

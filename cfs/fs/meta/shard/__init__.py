@@ -1,17 +1,17 @@
-"""One shard as its leader serves it.
+"""The shard leader: serves one shard's reads and mutations and runs its workers.
 
-led           leases around a replicated state machine
-mutation      a client's numbered operations, stage by stage
-readers       what a client that may only read may ask for
-layouts       where the bytes of files are
-xattrs        reads of extended attributes
-past          reads of what a snapshot shows
-access_times  when files were read, as clients tell it
-quota_room    fetching more of a quota before it is wanted
-full_disk     which operations are refused while the metadata disks are full
-packer        small files into deduplicated segments
-reaper        inodes without a name
-trash         what was removed lately
-freezer       holding the shard still for a snapshot
-changeover    readers of a following site wait while it goes to the next moment
+leader         lease handling around the replicated state machine
+mutation       executes a client's numbered operations
+readers        restricts read-only clients and secondary sites
+layouts        reads file extents
+xattrs         reads extended attributes
+snapshot_view  reads from snapshots
+access_times   stores the access times that clients report
+quota_share    requests more quota before an operation needs it
+full_disk      refuses operations while the metadata disks are full
+packer         moves small files into deduplicated segments
+reaper         reclaims unlinked inodes
+trash          lists, purges and expires the trash
+freezer        pauses mutations for a snapshot or recovery point
+read_barrier   blocks reads while a secondary site switches recovery points
 """

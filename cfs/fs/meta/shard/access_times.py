@@ -1,4 +1,4 @@
-"""What clients tell of their reads: kept where it moves an access time."""
+"""Stores the access times that clients report for their reads."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from cfs.fs.meta.shard.led import LedShard
 TIMES_MAX = 1024
 
 
-async def keep(led: LedShard, told: Accessed) -> Empty:
-    """Replicate those that count; of many clients that read the same, the first does."""
-    if len(told.times) > TIMES_MAX:
-        raise Malformed(f"up to {TIMES_MAX} access times are told at once")
-    state = led.group.state
+async def keep(leader: LedShard, request: Accessed) -> Empty:
+    """Replicate the reported reads that advance an inode's access time."""
+    if len(request.times) > TIMES_MAX:
+        raise Malformed(f"a request may report up to {TIMES_MAX} access times")
+    state = leader.group.state
     times = tuple(
         (ino, read_ns)
-        for ino, read_ns in told.times
+        for ino, read_ns in request.times
         if (inode := read.inode(state, ino)) is not None and attributes.moves(inode, read_ns)
     )
     if times:
-        await led.work(msgspec.structs.replace(told, times=times))
+        await leader.work(msgspec.structs.replace(request, times=times))
     return Empty()

@@ -1,8 +1,9 @@
-"""Readers of a following site wait while a shard goes from one moment to the next.
+"""Blocks reads on a secondary site while a shard switches to the next recovery point.
 
-Drawn in every shard before any changes, and opened in all after the last has changed: what is read
-is one moment of the whole tree. What clients hold of records that change is called back first. A
-leader that came in between, and has let clients read, draws it before it shows anything.
+The barrier is closed in every shard before any shard changes, and opened after the last has
+changed, so readers always see one recovery point of the whole tree. Leases on changing records are
+recalled first. A leader elected in between, which may have served reads, closes the barrier before
+it exposes any change.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.group import Group
 
 DRAWN_S_MAX = 60.0
-"""A root leader that is gone leaves it drawn; the next one draws it anew, or opens it."""
+"""Barrier timeout in case the root leader dies; its successor closes or opens it again."""
 LOOK_S = 0.1
 NOBODY = 0
 INOS_AT_ONCE = 4096
@@ -25,7 +26,7 @@ STAGED_MAX = 20_000
 
 
 class Led(Protocol):
-    """What a curtain uses of its `LedShard`."""
+    """The part of the shard leader that the read barrier uses."""
 
     group: Group
     table: LeaseTable
@@ -33,38 +34,38 @@ class Led(Protocol):
 
 
 class Curtain:
-    """One led shard's."""
+    """Blocks one shard's reads during a recovery point switch."""
 
     def __init__(self, *, drawn: bool) -> None:
-        """`drawn`: this leader found its shard between two moments."""
+        """Start closed if the leader found its shard between two recovery points."""
         self.drawn = drawn
-        """Readers have to wait."""
+        """Whether reads must wait."""
         self._until = trio.current_time() + DRAWN_S_MAX if drawn else 0.0
         self._opened = trio.Event()
 
-    async def wait(self, led: Led) -> None:
-        """Return when readers may go on."""
+    async def wait(self, leader: Led) -> None:
+        """Wait until the barrier is open."""
         while self.drawn:
             with trio.move_on_after(LOOK_S):
                 await self._opened.wait()
-            if trio.current_time() > self._until and not mirror.showing(led.group.state):
+            if trio.current_time() > self._until and not mirror.showing(leader.group.state):
                 self.open()
 
-    async def draw(self, led: Led) -> None:
-        """Have readers wait, and call back what they have of what changes next."""
+    async def draw(self, leader: Led) -> None:
+        """Block reads and recall the leases on inodes that are about to change."""
         self.drawn, self._opened = True, trio.Event()
         self._until = trio.current_time() + DRAWN_S_MAX
-        state = led.group.state
+        state = leader.group.state
         changing = mirror.staged_inos(state, STAGED_MAX)
-        if changing is None:  # looking through all would take longer than an election
-            changing = set(led.table.read_inos())
-        elif mirror.replaces_all(state):  # what is not among them goes
-            changing.update(led.table.read_inos())
+        if changing is None:  # scanning them all would take longer than an election
+            changing = set(leader.table.read_inos())
+        elif mirror.replaces_all(state):  # inodes that are not staged will be removed
+            changing.update(leader.table.read_inos())
         inos = sorted(changing)
         for at in range(0, len(inos), INOS_AT_ONCE):
-            await led.recalls.clear(NOBODY, inos[at : at + INOS_AT_ONCE])
+            await leader.recalls.clear(NOBODY, inos[at : at + INOS_AT_ONCE])
 
     def open(self) -> None:
-        """Let readers go on."""
+        """Unblock reads."""
         self.drawn = False
         self._opened.set()

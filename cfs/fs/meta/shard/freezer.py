@@ -1,14 +1,15 @@
-"""Holding a shard still, so that a snapshot shows one moment of all shards.
+"""Pauses a shard's mutations, so that a snapshot is one point in time across all shards.
 
-    open      requests pass
-    draining  WRITE leases are called in, so clients commit what they hold back; only requests of
-              who still holds one pass, and those that passed before come to their end
-    stopped   nothing is held back anywhere, no request is under way, none passes
+    open      requests are admitted
+    draining  WRITE leases are recalled, so clients commit their buffered changes; only requests
+              from remaining lease holders are admitted, and requests in flight finish
+    stopped   no client has buffered changes, no request is in flight, none is admitted
 
-All shards being stopped, nothing changes anywhere: that moment is what the snapshot shows. Cross-
-shard transactions whose coordinator is gone are finished before the mark is set. Reads go on.
+When all shards are stopped nothing changes anywhere, and the snapshot captures that state.
+Cross-shard transactions whose coordinator is gone are finished before the mark is set. Reads
+continue.
 
-A freeze ends by itself after `FREEZE_S_MAX`, and with the leader's term; a mark is refused then.
+A freeze ends automatically after `FREEZE_S_MAX` or with the leader's term; a mark is then refused.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
 
 FREEZE_S_MAX = 15.0
-"""Of a client's patience of 60 s."""
+"""Maximum duration of a freeze, well within the client timeout of 60 s."""
 LEASES_AT_ONCE = 512
 LOOK_S = 0.01
 HOLD_S = 0.03
-"""How long writers wait, at most, for requests before them: a moment is taken every few seconds."""
-HOLD_LOOK_S = 0.001
+"""Maximum wait for requests in flight; short, as recovery points are frequent."""
+HOLD_POLL_S = 0.001
 
 
 class Term(Protocol):
@@ -42,7 +43,7 @@ class Term(Protocol):
 
 
 class Freezer:
-    """The gate before the mutations of one led shard."""
+    """The admission gate for one shard leader's mutations."""
 
     def __init__(self, *, group: Group, recalls: Recalls, propose: Callable[..., Any]) -> None:
         self._group = group
@@ -52,19 +53,19 @@ class Freezer:
         """The snapshot for which the shard is being frozen; 0: it is open."""
         self._stopped = False
         self._marking = trio.Lock()
-        self._inside = 0
+        self._in_flight = 0
         self._thawed = trio.Event()
 
     # --- the gate
 
     async def admitted(self, session: int, request: meta.Mutate) -> None:
-        """Return when a request may pass; at once where the shard is open."""
-        while self.epoch and (self._stopped or not self._helps(session, request)):
+        """Wait until a request is admitted; returns immediately unless the shard is frozen."""
+        while self.epoch and (self._stopped or not self._unblocks_recall(session, request)):
             await self._thawed.wait()
 
     @asynccontextmanager
     async def passing(self) -> AsyncIterator[None]:
-        """Let a worker change something once the shard is open."""
+        """Admit a background worker's mutation once the shard is not frozen."""
         while self.epoch:
             await self._thawed.wait()
         self.enter()
@@ -74,15 +75,15 @@ class Freezer:
             self.leave()
 
     def enter(self) -> None:
-        """Count a request that has passed."""
-        self._inside += 1
+        """Count an admitted request as in flight."""
+        self._in_flight += 1
 
     def leave(self) -> None:
-        """Count one out again."""
-        self._inside -= 1
+        """Count an admitted request as finished."""
+        self._in_flight -= 1
 
-    def _helps(self, session: int, request: meta.Mutate) -> bool:
-        """Tell whether a request may be what a recall waits for."""
+    def _unblocks_recall(self, session: int, request: meta.Mutate) -> bool:
+        """Return whether a pending recall may be waiting for this request."""
         state = self._group.state
         return request.chained or any(
             isinstance(op, meta.Release)
@@ -95,44 +96,44 @@ class Freezer:
 
     # --- the stages
 
-    async def freeze(self, led: Term, epoch: int) -> None:
+    async def freeze(self, leader: Term, epoch: int) -> None:
         """Stop the shard for a snapshot. Raises Refused when that takes too long."""
         if self.epoch != epoch:
             self.thaw(self.epoch)
             self.epoch = epoch
-            led.background(self._thaw_later, epoch)
+            leader.background(self._thaw_later, epoch)
         while not self._stopped:
             held = read.write_leases(self._group.state, LEASES_AT_ONCE)
             if held:
                 await self._recalls.press(held)
-            elif not self._inside:
+            elif not self._in_flight:
                 self._stopped = True
                 break
             await trio.sleep(LOOK_S)
             if self.epoch != epoch:
-                raise Refused("clients did not commit in time what they had written; try again")
+                raise Refused("clients did not commit their writes in time; try again")
 
-    async def hold(self, led: Term, epoch: int) -> None:
-        """Stop the shard as it is, for a moment. Raises Refused when it does not come to rest."""
+    async def hold(self, leader: Term, epoch: int) -> None:
+        """Stop the shard without recalling leases. Raises Refused if it does not quiesce."""
         if self.epoch != epoch:
             self.thaw(self.epoch)
             self.epoch = epoch
-            led.background(self._thaw_later, epoch)
+            leader.background(self._thaw_later, epoch)
         self._stopped = True
         until = trio.current_time() + HOLD_S
-        while self._inside or _in_doubt(self._group):
+        while self._in_flight or _in_doubt(self._group):
             if trio.current_time() >= until or self.epoch != epoch:
                 self.thaw(epoch)
-                raise Refused("requests under way did not end in time; try again")
-            await trio.sleep(HOLD_LOOK_S)
+                raise Refused("requests in flight did not finish in time; try again")
+            await trio.sleep(HOLD_POLL_S)
 
     async def remember(self, number: int) -> None:
-        """Mark the moment of a shard that is held, for another site. Raises Refused."""
+        """Mark a recovery point for site replication in a stopped shard. Raises Refused."""
         while self._holds(number) and _in_doubt(self._group):  # noqa: ASYNC110 - as in `mark`
-            await trio.sleep(HOLD_LOOK_S)
+            await trio.sleep(HOLD_POLL_S)
         async with self._marking, self._group.replayed():
             if not self._holds(number) or _in_doubt(self._group):
-                raise Refused("the shard was not held still long enough; try again")
+                raise Refused("the shard did not stay frozen long enough; try again")
             await self._group.mark(number)
 
     async def mark(self, epoch: int) -> None:
@@ -141,17 +142,17 @@ class Freezer:
             await trio.sleep(LOOK_S)
         async with self._marking:
             if not self._holds(epoch) or _in_doubt(self._group):
-                raise Refused("the shard was not held still long enough; try again")
+                raise Refused("the shard did not stay frozen long enough; try again")
             take = commands.TakeLocalSnapshot if is_local(epoch) else commands.TakeSnapshot
             _, (result,) = await self._propose(take(epoch=epoch))
         if isinstance(result, results.Failed):
             raise from_wire(result.error)
 
     async def limit(self, command: commands.SetCaps) -> results.Result:
-        """Set caps in a shard that is stopped for it. Raises Refused."""
+        """Set quota caps in a shard that was frozen for that purpose. Raises Refused."""
         async with self._marking:
             if not self._holds(command.epoch):
-                raise Refused("the shard was not held still long enough; try again")
+                raise Refused("the shard did not stay frozen long enough; try again")
             _, (result,) = await self._propose(command)
         return result  # type: ignore[no-any-return]
 
@@ -172,7 +173,7 @@ class Freezer:
             async with self._marking:  # a mark on its way to the log comes first
                 pass
         finally:
-            self.thaw(epoch)  # with the term too: who waits must learn of the new leader
+            self.thaw(epoch)  # also when the term ends, so waiters find the new leader
 
 
 def _in_doubt(group: Group) -> bool:

@@ -1,4 +1,4 @@
-"""Which operations a shard refuses while the disks of its replicas are full (`disk_room`).
+"""Decides which operations a shard refuses while its disks are full (`disk_space`).
 
 It refuses operations that add names, inodes or attributes, if their caller still waits for the
 result. It never refuses one that a client has acknowledged to a program: queued operations and the
@@ -17,7 +17,7 @@ from cfs.core.meta import commands, read
 
 
 def needs_space(state: Reader, op: Any) -> bool:
-    """Tell whether an operation that is not queued adds records."""
+    """Return whether an operation that is not queued adds records."""
     match op:
         case meta.Create() | meta.Link():
             try:

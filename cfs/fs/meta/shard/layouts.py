@@ -1,4 +1,4 @@
-"""Where the bytes of files are: of one, and of many that are likely to be read next."""
+"""Reads the extents of one file, or of many files for prefetching."""
 
 from __future__ import annotations
 
@@ -17,45 +17,45 @@ from cfs.fs.meta.shard.led import LedShard, MustWaitError
 LAYOUTS_MAX = 256
 
 
-def layout(led: LedShard, session: Session | None, request: meta.Layout) -> meta.LayoutReply:
+def layout(leader: LedShard, session: Session | None, request: meta.Layout) -> meta.LayoutReply:
     """Read extents of one file. Raises ENOENT, MustWaitError."""
-    led.check_pinnable(request.ino, request.lease)
-    led.check_readable(request.session, (request.ino,))
-    attr = read.attr(led.group.state, request.ino)
+    leader.check_pinnable(request.ino, request.lease)
+    leader.check_readable(request.session, (request.ino,))
+    attr = read.attr(leader.group.state, request.ino)
     extents, end = read.layout(
-        led.group.state, request.ino, request.offset, request.length, past.LAYOUT_BYTES_MAX
+        leader.group.state, request.ino, request.offset, request.length, past.LAYOUT_BYTES_MAX
     )
-    return _granted(led, session, attr, extents, end, request.lease)
+    return _granted(leader, session, attr, extents, end, request.lease)
 
 
-def layouts(led: LedShard, session: Session | None, request: Layouts) -> LayoutsReply:
-    """Read extents of many regular files; leave out what would have to wait, or is not there."""
-    room = past.LAYOUT_BYTES_MAX
-    found: list[meta.LayoutReply] = []
+def layouts(leader: LedShard, session: Session | None, request: Layouts) -> LayoutsReply:
+    """Read the extents of many regular files, skipping missing ones and any that would block."""
+    budget = past.LAYOUT_BYTES_MAX
+    replies: list[meta.LayoutReply] = []
     values: list[bytes | None] = []
     for ino in request.inos:
         try:
-            led.check_readable(request.session, (ino,))
-            attr = read.attr(led.group.state, ino)
+            leader.check_readable(request.session, (ino,))
+            attr = read.attr(leader.group.state, ino)
             if not stat.S_ISREG(attr.mode):
                 continue
-            extents, end = read.layout(led.group.state, ino, 0, request.length, room)
-            value = _xattr(led, ino, request.xattr)
+            extents, end = read.layout(leader.group.state, ino, 0, request.length, budget)
+            value = _xattr(leader, ino, request.xattr)
         except (MustWaitError, FsError, Corrupt):
             continue
-        room -= sum(64 + (e.stored if e.kind is ExtentKind.INLINE else 0) for e in extents)
-        room -= len(value or b"")
-        if room < 0:
+        budget -= sum(64 + (e.stored if e.kind is ExtentKind.INLINE else 0) for e in extents)
+        budget -= len(value or b"")
+        if budget < 0:
             break
-        found.append(_granted(led, session, attr, extents, end, Lease.READ))
+        replies.append(_granted(leader, session, attr, extents, end, Lease.READ))
         values.append(value)
-    return LayoutsReply(layouts=tuple(found), xattrs=tuple(values) if request.xattr else None)
+    return LayoutsReply(layouts=tuple(replies), xattrs=tuple(values) if request.xattr else None)
 
 
-def _xattr(led: LedShard, ino: int, name: bytes) -> bytes | None:
-    """Read an extended attribute; None: it is not there, or none is wanted."""
+def _xattr(leader: LedShard, ino: int, name: bytes) -> bytes | None:
+    """Return an extended attribute's value, or None if it is missing or `name` is empty."""
     try:
-        return read.xattr(led.group.state, ino, name) if name else None
+        return read.xattr(leader.group.state, ino, name) if name else None
     except FsError as error:
         if error.errno != errno.ENODATA:
             raise
@@ -63,9 +63,11 @@ def _xattr(led: LedShard, ino: int, name: bytes) -> bytes | None:
 
 
 def _granted(
-    led: LedShard, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
+    leader: LedShard, session: Session | None, attr: meta.Attr, extents: tuple[meta.Extent, ...],
     end: int, modes: int,
 ) -> meta.LayoutReply:  # fmt: skip
-    """Answer with what was read, and the modes that may be granted of those asked for."""
-    lease = led.grant(session, attr.ino, modes)
-    return meta.LayoutReply(at=led.group.applied, attr=attr, extents=extents, end=end, lease=lease)
+    """Build a layout reply, granting as many of the requested lease modes as possible."""
+    lease = leader.grant(session, attr.ino, modes)
+    return meta.LayoutReply(
+        at=leader.group.applied, attr=attr, extents=extents, end=end, lease=lease
+    )

@@ -1,20 +1,20 @@
-"""One shard as its leader serves it: leases around a replicated state machine.
+"""The shard leader: lease handling around a replicated state machine.
 
-A mutation goes through five stages, and the order is what makes caches coherent:
+A mutation goes through five stages, whose order keeps caches coherent:
 
-1. *latch* the names it touches, then the inodes (`latch`);
-2. mark those inodes *pending*: no other session is granted a lease on them from here on;
-3. *recall* conflicting leases of other sessions (`recalls`), and wait until each has answered, or
-   its trust has ended and the session was expired in the log;
+1. *latch* the directory entries it touches, then the inodes (`latch`);
+2. mark those inodes *pending*, so that no other session is granted a lease on them;
+3. *recall* other sessions' conflicting leases (`recalls`), and wait until each has replied, or its
+   lease has run out and the session is expired in the log;
 4. *propose*, and wait until applied;
-5. clear the marks, let go of the latches, answer.
+5. clear the marks, release the latches, reply.
 
-A read never waits for stage 3 of somebody else's mutation: it is answered from the state before
-it, without a lease. It waits for a foreign WRITE lease to come down, and for a cross-shard
-transaction that holds what it looks at.
+A read never waits for stage 3 of another session's mutation: it is served from the earlier state,
+without a lease. It does wait for another session's WRITE lease to be recalled, and for a
+cross-shard transaction that locks the records it reads.
 
-A new leader does not know who holds READ leases. Until every session of the replicated state has
-reasserted, or a lease term has passed, mutations wait.
+A new leader does not know the READ leases. Mutations wait until every session in the replicated
+state has reasserted its leases, or a lease term has passed.
 """
 
 from __future__ import annotations
@@ -61,14 +61,14 @@ _T = TypeVar("_T")
 
 ORPHANS_MAX = 1 << 20
 LINGER_S = 3.0
-"""Longer than a busy machine takes from looking a name up to asking for its inode."""
+"""How long an unlinked inode is kept: longer than a busy client takes from lookup to use."""
 LINGERING_MAX = 4096
 FREE_S = 0.05
-"""What is free is not kept waiting longer for what is not."""
+"""How long a request waits for speculative recalls before using the inodes that are free."""
 
 Resolve = Callable[[bytes, int, int], Awaitable[None]]
 Belongs = Callable[[int, str, str], bool]
-"""Whether a session number may be of the member with this role and name."""
+"""Checks whether a session number may belong to the member with this role and name."""
 
 
 class MustWaitError(Exception):
@@ -87,14 +87,14 @@ class MustWaitError(Exception):
 
 
 class LedShard:
-    """A shard for one term of this node's leadership."""
+    """Serves a shard for one term of this node's leadership."""
 
     def __init__(
         self, *, shard: int, group: Group, clock: WallClock, resolve: Resolve,
         belongs: Belongs = lambda _session, _role, _name: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
     ) -> None:  # fmt: skip
-        """`level` gives the cluster's, as far as this node knows."""
+        """`level` returns the cluster's feature level, as far as this node knows."""
         self._belongs = belongs
         self.shard = shard
         self.group = group
@@ -115,9 +115,9 @@ class LedShard:
         self.rooms = Rooms(shard=shard, group=group)
         self.curtain = Curtain(drawn=mirror.showing(group.state))
         self.lock_circles = Circles()
-        """Of all shards; used on shard 0."""
+        """The cross-shard deadlock detector; used only on shard 0."""
         self.orphans: set[int] = set()
-        """Unlinked inodes, to be reclaimed once nobody pins them."""
+        """Unlinked inodes, to be reclaimed once no session pins them."""
         self.lingering: dict[int, float] = {}
         """Recently unlinked inodes, and when each becomes one of `orphans`."""
         self.reap = trio.Event()
@@ -125,9 +125,9 @@ class LedShard:
         self.open_parts: dict[bytes, tuple[int, ...]] = {}
         """Prepared transactions: the inodes that are pending until they are finished."""
         self.driving: dict[bytes, trio.Event] = {}
-        """Transactions this leader drives now."""
+        """The transactions that this leader is currently coordinating."""
         self.driven = 0
-        """Transactions this leader has begun: no two of a term have one id."""
+        """The count of transactions started in this term, which makes their ids unique."""
         self.unlocked: dict[bytes, trio.Event] = {}
         self._clock = clock
         self._level = level
@@ -138,10 +138,10 @@ class LedShard:
         self._adopt()
 
     def _adopt(self) -> None:
-        """Take over what the replicated state says of the old leader's term."""
+        """Load orphans, sessions and prepared transactions from the replicated state."""
         state = self.group.state
         self.orphans.update(read.orphans(state, 0, ORPHANS_MAX))
-        self.table.unasserted = {s for s, is_ in read.sessions(state).items() if is_.open}
+        self.table.unasserted = {s for s, record in read.sessions(state).items() if record.open}
         for part in read.open_transactions(state):
             if part.phase is Phase.PREPARED:
                 self.open_parts[part.txid] = part.inos
@@ -158,33 +158,33 @@ class LedShard:
             self.orphans.add(ino)
 
     async def run(self, *workers: Callable[[LedShard], Awaitable[None]]) -> None:
-        """Run what belongs to this term until cancelled."""
+        """Run this term's workers until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._forget_silent)
+                nursery.start_soon(self._expire_silent)
                 for worker in workers:
                     nursery.start_soon(worker, self)
         finally:
             self._nursery = None
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool:
-        """Run something that nobody waits for, until this term ends; false: it has ended."""
+        """Start a background task for this term; return False if the term has ended."""
         return try_start(self._nursery, function, *args)
 
     async def outliving(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
-        """Do something to its end, within this term, even if the request it is for is given up.
+        """Run a function to completion within this term, even if the caller is cancelled.
 
-        Gives its answer and raises its errors. Raises Unavailable when the term ended first.
+        Returns its result or raises its error. Raises Unavailable if the term ends first.
         """
         done = trio.Event()
-        answers: list[Any] = []
+        results: list[Any] = []
         errors: list[Exception] = []
 
         async def run() -> None:
             try:
-                answers.append(await function(*args))
-            except Exception as error:  # noqa: BLE001 - it is for whoever waits
+                results.append(await function(*args))
+            except Exception as error:  # noqa: BLE001 - re-raised in the caller
                 errors.append(error)
                 if not isinstance(error, CfsError):
                     _LOG.exception("background_failed", shard=self.shard)
@@ -195,14 +195,14 @@ class LedShard:
             await done.wait()
         for error in errors:
             raise error
-        for answer in answers:
-            return answer
+        for result in results:
+            return result
         raise Unavailable(f"this node no longer leads shard {self.shard}")
 
     # --- proposing
 
     async def propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        """Replicate commands as one entry; give (index, one result a command) once applied.
+        """Replicate commands as one entry; return (index, their results) once applied.
 
         Journals that they could end are replayed first. Raises NotLeader, Unavailable (the outcome
         is unknown).
@@ -216,42 +216,44 @@ class LedShard:
     async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
         entry = commands.Batch(self._clock.time_ns(), batch)
         if self.group.level < levels.newest():
-            await self._be_at(levels.needed(entry))
+            await self._ensure_level(levels.needed(entry))
         if self.group.term != self.term:
-            raise NotLeader(f"shard {self.shard} changed hands", leader=self.group.leader)
-        answer = await self.group.propose(commands.encode_batch(entry))
+            raise NotLeader(f"the leader of shard {self.shard} changed", leader=self.group.leader)
+        result = await self.group.propose(commands.encode_batch(entry))
         if any(type(command) is commands.ExpireSession for command in batch):
             self.locks.changed()
-        return answer
+        return result
 
     async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
-        """Propose what a worker, no client, changes of files. Raises as `propose`, `working`."""
+        """Propose a background worker's file changes. Raises like `propose` and `working`."""
         async with self.working():
             return await self.propose(*batch)
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Let a worker propose changes to files; waits while the shard is held still.
+        """Let a background worker propose file changes; waits while the shard is frozen.
 
-        Raises Unavailable where the shard follows another site's: that one does the work.
+        Raises Unavailable on a secondary site, because the primary does that work.
         """
         async with self.freezer.passing():
             if mirror.follows(self.group.state):
-                raise Unavailable(f"shard {self.shard} follows another site's", taken=False)
+                raise Unavailable(f"shard {self.shard} is on a secondary site", taken=False)
             yield
 
-    async def _be_at(self, level: int) -> None:
-        """Have the shard be at a level, if the cluster is. Raises Unavailable: not yet, ask again.
+    async def _ensure_level(self, level: int) -> None:
+        """Raise the shard's feature level. Raises Unavailable until the cluster has it too.
 
-        Clients say what a level brought as soon as they see it in the map, and are not refused:
-        they may have shown it as done.
+        Clients use a feature as soon as they see its level in the map. They are never refused
+        permanently, because they may already have acknowledged the operation.
         """
         if level <= self.group.level:
             return
         if level > self._level():
             raise Unavailable(
-                f"shard {self.shard} is asked for what comes with level {level}, and this node "
-                f"knows the cluster at level {self._level()}",
+                (
+                    f"a request to shard {self.shard} needs feature level {level}, but this "
+                    f"node still sees the cluster at level {self._level()}"
+                ),
                 taken=False,
             )
         await self.group.rise(level)
@@ -259,20 +261,21 @@ class LedShard:
     # --- reads
 
     def serve_read(self, now: Callable[[], _T]) -> Any:
-        """Answer `now()` at once when nothing has to be waited for, else an awaitable of it."""
+        """Return `now()` immediately if the read need not wait, else an awaitable of it."""
         if self.group.readable() and not self.curtain.drawn:
             try:
                 return now()
             except MustWaitError as wait:
                 return self._read_later(now, wait)
             except Corrupt as error:
-                return self._judge(error)
+                return self._diagnose(error)
         return self._read_later(now, None)
 
-    async def _judge(self, error: Corrupt) -> Any:
-        """Decide about state that contradicts itself: damage on this disk, or the same on all.
+    async def _diagnose(self, error: Corrupt) -> Any:
+        """Determine whether inconsistent state is local damage or common to all replicas.
 
-        Damage stops the node by name, and whoever asked finds another. Otherwise raises `error`.
+        Local damage stops the node with a diagnosis, and the client retries elsewhere. Otherwise
+        raises `error`.
         """
         _LOG.error("state_contradicts_itself", shard=self.shard, error=str(error))
         await self.group.recount()
@@ -295,7 +298,7 @@ class LedShard:
             except MustWaitError as again:
                 wait = again
             except Corrupt as error:
-                return await self._judge(error)  # type: ignore[no-any-return]
+                return await self._diagnose(error)  # type: ignore[no-any-return]
 
     def check_readable(self, session: int, inos: Iterable[int], *, in_doubt: bool = True) -> None:
         """Raise `MustWaitError` when another session may have newer data, or a lock is held.
@@ -313,20 +316,20 @@ class LedShard:
         if foreign:
             raise MustWaitError(foreign)
 
-    def locked(self, what: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
-        """See `read.locked`; it costs nothing where no transaction of others has a part here."""
-        return read.locked(self.group.state, what) if self.open_parts else None
+    def locked(self, target: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
+        """Return the transaction lock on an inode or entry; cheap if none is prepared."""
+        return read.locked(self.group.state, target) if self.open_parts else None
 
     async def wait_unlocked(self, txid: bytes, coordinator: int) -> None:
-        """Wait for a transaction's lock to go, finishing the transaction if need be."""
+        """Wait for a transaction's locks to be released, resolving it if necessary."""
         await self._resolve(txid, coordinator, self.shard)
 
     def owns(self, session: int, ino: int) -> bool:
-        """Tell whether a session holds WRITE on an inode: nobody else can be at work on it."""
+        """Return whether a session holds the exclusive WRITE lease on an inode."""
         return read.write_lease(self.group.state, ino) == session
 
     def grant(self, session: Session | None, ino: int, modes: int) -> int:
-        """Grant volatile modes; give all the session may rely on from now, WRITE included."""
+        """Grant volatile lease modes; return all modes the session holds, including WRITE."""
         if session is None:
             return 0
         if self.recalls.running(session.session, ino):
@@ -338,18 +341,18 @@ class LedShard:
         return held
 
     async def free_soon(self, session: int, inos: Iterable[int], *, of_readers: bool) -> None:
-        """Have WRITE leases, and others' READ (`of_readers`), given back all at once: a guess.
+        """Speculatively recall others' WRITE leases, and READ leases with `of_readers`.
 
         Returns when that is done, or after `FREE_S`: then some may not be free yet.
         """
         held = [i for i in inos if self.recalls.others(i, session, readers=of_readers)]
         done = trio.Event()
 
-        async def press() -> None:
+        async def recall() -> None:
             await self.recalls.ask_back(held, but=session, readers=of_readers)
             done.set()
 
-        if held and self.background(press):
+        if held and self.background(recall):
             with trio.move_on_after(FREE_S):
                 await done.wait()
 
@@ -397,7 +400,7 @@ class LedShard:
             raise MustWaitError(event=self._reaping[ino])
 
     def orphaned(self, ino: int, *, lingers: bool = False) -> None:
-        """Note that an inode has no name any more.
+        """Record that an inode lost its last link.
 
         With `lingers` it is kept for `LINGER_S`: a program that looked its name up just before
         the removal, and uses the inode next, finds it, as on a local file system.
@@ -418,7 +421,7 @@ class LedShard:
         return not any(quota.is_limited(quota.usage(state, d)) for d in quota.domains(attr))
 
     def wake_reaper(self) -> None:
-        """Say that an orphan may have become free."""
+        """Wake the reaper, because an orphan may have become reclaimable."""
         self.reap.set()
 
     # --- sessions
@@ -434,25 +437,25 @@ class LedShard:
             await self.recalls.expire(session)
         status = read.session(self.group.state, session)
         is_open = status is not None and status.open
-        known = session in table.sessions
+        registered = session in table.sessions
         if (
             request.held
             and not request.renewed
-            and not (is_open and (known or session in table.unasserted))
+            and not (is_open and (registered or session in table.unasserted))
         ):
             # expired, or this leader's grace is over: conflicting changes may have happened
             raise SessionExpired(f"session {session} lost its leases on shard {self.shard}")
-        if not known:
+        if not registered:
             self._check_count(peer)
         if not is_open:
             await self.propose(commands.OpenSession(session=session, name=peer.name))
-        if known and request.renewed:
+        if registered and request.renewed:
             table.forget(session)
         entry = table.open(session, peer, () if request.renewed else request.held)
         state = self.group.state
         lost: list[int] = []
         for held in request.held:
-            if known:
+            if registered:
                 table.grant(entry, held.ino, held.modes & Lease.OPEN)
             if read.write_lease(state, held.ino) == session:
                 continue
@@ -466,13 +469,13 @@ class LedShard:
         )  # fmt: skip
 
     def check_owner(self, session: int, peer: Any) -> None:
-        """Raise Refused unless a session is this member's, as far as anybody can tell."""
+        """Raise Refused if a session is known to belong to another member."""
         entry = self.table.sessions.get(session)
         if entry is not None:
             entry.hear(peer)
             return
-        known = read.session(self.group.state, session)
-        opened_by_another = known is not None and known.name != peer.name
+        record = read.session(self.group.state, session)
+        opened_by_another = record is not None and record.name != peer.name
         if opened_by_another or not self._belongs(session, str(peer.role), peer.name):
             raise not_owned(session, peer)
 
@@ -480,11 +483,11 @@ class LedShard:
         owner = peer.role, peer.name
         count = sum(entry.owner == owner for entry in self.table.sessions.values())
         if count >= BOUNDS.sessions and peer.role != Role.META:
-            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: end some of its "
-                          "mounts and programs, or wait a minute")  # fmt: skip
+            raise Refused(f"{peer.role} {peer.name} has {count} sessions open: stop some of its "
+            "mounts and programs, or wait a minute")  # fmt: skip
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
-        """Renew a session here; False when it is not known or was given away. Raises Refused."""
+        """Renew a session; return False if it is unknown or expiring. Raises Refused."""
         entry = self.table.sessions.get(session)
         if entry is None or entry.doomed:
             return False
@@ -496,16 +499,16 @@ class LedShard:
                 self.wake_reaper()
         return True
 
-    async def _forget_silent(self) -> None:
-        """Expire sessions that have not been heard of for long."""
+    async def _expire_silent(self) -> None:
+        """Periodically expire sessions that have been silent for `FORGET_S`."""
         while True:
             await trio.sleep(FORGET_S / 4)
             self.locks.sweep()
             horizon = trio.current_time() - FORGET_S
-            heard = {s for s, e in self.table.sessions.items() if e.renewed_at > horizon}
-            led_for = trio.current_time() - self.recalls.term_over_at
+            active = {s for s, e in self.table.sessions.items() if e.renewed_at > horizon}
+            tenure_s = trio.current_time() - self.recalls.term_over_at
             for session, record in read.sessions(self.group.state).items():
-                if not record.open or session in heard or led_for < FORGET_S:
+                if not record.open or session in active or tenure_s < FORGET_S:
                     continue
                 try:
                     await self.recalls.expire(session)
@@ -514,6 +517,6 @@ class LedShard:
 
 
 def not_led(shard: int, group: Group | None) -> NotLeader:
-    """Build the refusal of a replica that does not lead."""
+    """Return the NotLeader error for a shard, with a leader hint."""
     leader = group.leader if group else None
-    return NotLeader(f"shard {shard} is led by node {leader}", leader=leader)
+    return NotLeader(f"the leader of shard {shard} is node {leader}", leader=leader)

@@ -1,4 +1,4 @@
-"""How a client's numbered operations pass through a led shard: the five stages of `led`.
+"""Executes a client's numbered operations in the five stages described in `leader`.
 
 Operations of one request that stay within the shard travel in one log entry; one that spans shards
 runs as a transaction (`transactions.coordinator`) in its place. Numbers need not arrive in order:
@@ -45,119 +45,123 @@ class Mutations:
         self._is_full = is_full
         self._transactions = transactions
 
-    async def run(self, led: LedShard, peer: Any, request: meta.Mutate) -> meta.MutateReply:
+    async def run(self, leader: LedShard, peer: Any, request: meta.Mutate) -> meta.MutateReply:
         """Apply the operations, each exactly once; see `meta.Mutate`."""
-        session = led.table.known(request.session, peer)
-        await led.rooms.make(self._transactions.ask, request.ops)
-        freezer = led.freezer
+        session = leader.table.known(request.session, peer)
+        await leader.rooms.make(self._transactions.ask, request.ops)
+        freezer = leader.freezer
         if freezer.epoch:
             await freezer.admitted(session.session, request)
-        if mirror.follows(led.group.state):
+        if mirror.follows(leader.group.state):
             check_follower(request.ops)
         freezer.enter()
         try:
-            return await self._run(led, session, request)
+            return await self._run(leader, session, request)
         finally:
             freezer.leave()
 
-    async def _run(self, led: LedShard, session: Session, request: meta.Mutate) -> meta.MutateReply:
-        if not led.group.readable():
-            await led.group.read_barrier()  # everything the old leader committed is applied now
+    async def _run(
+        self, leader: LedShard, session: Session, request: meta.Mutate
+    ) -> meta.MutateReply:
+        if not leader.group.readable():
+            await leader.group.read_barrier()  # everything the old leader committed is applied now
         for op in request.ops:
             if isinstance(op, meta.Acquire) and op.more:
-                await led.free_soon(session.session, op.more, of_readers=True)
+                await leader.free_soon(session.session, op.more, of_readers=True)
         results: list[OpResult] = []
-        ops = tuple(_thinned(led, session.session, op) for op in request.ops)
+        ops = tuple(_trimmed(leader, session.session, op) for op in request.ops)
         request = msgspec.structs.replace(request, ops=ops)
         at = 0
-        full = self._is_full(led.group)
+        full = self._is_full(leader.group)
         while len(results) < len(ops):
             start = len(results)
             first_seq = request.first_seq + start
-            remote = not request.chained and self._transactions.spans(led, ops[start])
-            if full and (refused := await self._refuse_for_space(led, session, request, start)):
-                index = led.group.applied
+            remote = not request.chained and self._transactions.spans(leader, ops[start])
+            if full and (refused := await self._refuse_for_space(leader, session, request, start)):
+                index = leader.group.applied
                 results.append(refused)
             elif remote:
-                index, result = await self._run_spanning(led, session, request, start)
+                index, result = await self._run_spanning(leader, session, request, start)
                 results.append(result)
             else:
                 stop = start + 1
                 while stop < len(ops) and (
-                    request.chained or not (full or self._transactions.spans(led, ops[stop]))
+                    request.chained or not (full or self._transactions.spans(leader, ops[stop]))
                 ):
                     stop += 1
                 index, answers = await self._run_local(
-                    led, session, request, first_seq, ops[start:stop]
+                    leader, session, request, first_seq, ops[start:stop]
                 )
                 results.extend(answers)
             at = max(at, index)
-        at = at or led.group.applied
-        return meta.MutateReply(at=at, results=tuple(results), limits=led.rooms.version, full=full)
+        at = at or leader.group.applied
+        return meta.MutateReply(
+            at=at, results=tuple(results), limits=leader.rooms.version, full=full
+        )
 
     async def _refuse_for_space(
-        self, led: LedShard, session: Session, request: meta.Mutate, start: int
+        self, leader: LedShard, session: Session, request: meta.Mutate, start: int
     ) -> OpResult | None:
         """Answer an operation with ENOSPC if it needs space; None if it is to be carried out."""
-        op, seq, state = request.ops[start], request.first_seq + start, led.group.state
+        op, seq, state = request.ops[start], request.first_seq + start, leader.group.state
         if request.chained or not needs_space(state, op):
             return None
         names = dict.fromkeys(op_names(op), True)
-        await led.latches.take(names)  # an earlier copy of the request may be under way
+        await leader.latches.take(names)  # an earlier copy of the request may be in flight
         try:
             if read.answer(state, session.session, seq) is not None:
                 return None
-            error = FsError(errno.ENOSPC, f"the metadata disks of shard {led.shard} are full")
-            return await _refuse(led, session.session, seq, error)
+            error = FsError(errno.ENOSPC, f"the metadata disks of shard {leader.shard} are full")
+            return await _refuse(leader, session.session, seq, error)
         finally:
-            led.latches.release(names)
+            leader.latches.release(names)
 
     async def _run_spanning(
-        self, led: LedShard, session: Session, request: meta.Mutate, start: int
+        self, leader: LedShard, session: Session, request: meta.Mutate, start: int
     ) -> tuple[int, OpResult]:
         op, seq = request.ops[start], request.first_seq + start
         names = dict.fromkeys(op_names(op), True)
         for attempt in range(ATTEMPTS_MAX):
-            await led.latches.take(names)
+            await leader.latches.take(names)
             try:
-                answer = read.answer(led.group.state, session.session, seq)
+                answer = read.answer(leader.group.state, session.session, seq)
                 if answer is not None:
-                    return led.group.applied, answer
-                if not self._transactions.spans(led, op):
-                    break  # what made it span is gone: the shard can do it alone
-                result = await self._try_spanning(led, session.session, seq, op)
+                    return leader.group.applied, answer
+                if not self._transactions.spans(leader, op):
+                    break  # it no longer spans shards
+                result = await self._try_spanning(leader, session.session, seq, op)
             finally:
-                led.latches.release(names)
+                leader.latches.release(names)
             if isinstance(result, OpResult):
-                return led.group.applied, result
-            await self._give_way(led, result, seq, attempt)
+                return leader.group.applied, result
+            await self._back_off(leader, result, seq, attempt)
         else:
-            raise Unavailable("the names stay busy; try again")
-        index, answers = await self._run_local(led, session, request, seq, (op,))
+            raise Unavailable("the directory entries are still locked; try again")
+        index, answers = await self._run_local(leader, session, request, seq, (op,))
         return index, answers[0]
 
     async def _try_spanning(
-        self, led: LedShard, session: int, seq: int, op: Any
+        self, leader: LedShard, session: int, seq: int, op: Any
     ) -> OpResult | Locked:
         try:
-            return await self._transactions.attempt(led, session, seq, op)
+            return await self._transactions.attempt(leader, session, seq, op)
         except Locked as lock:
             return lock
         except FsError as error:
-            return await _refuse(led, session, seq, error)
+            return await _refuse(leader, session, seq, error)
 
-    async def _give_way(self, led: LedShard, lock: Locked, seq: int, attempt: int) -> None:
-        """Wait before trying again: for the lock met, or so long that two rivals part."""
+    async def _back_off(self, leader: LedShard, lock: Locked, seq: int, attempt: int) -> None:
+        """Wait before a retry: for the conflicting lock, or for a staggered back-off."""
         txid, coordinator = lock.detail.get("txid", b""), lock.detail.get("coordinator", -1)
-        if txid and coordinator >= 0 and txid in led.open_parts:
-            await led.wait_unlocked(txid, coordinator)
+        if txid and coordinator >= 0 and txid in leader.open_parts:
+            await leader.wait_unlocked(txid, coordinator)
         else:
-            spread = (led.shard * 31 + seq * 17 + attempt * 7) % 16
+            spread = (leader.shard * 31 + seq * 17 + attempt * 7) % 16
             await trio.sleep(min(0.5, 0.005 * (attempt + 1) * (1 + spread)))
 
     async def _run_local(
         self,
-        led: LedShard,
+        leader: LedShard,
         session: Session,
         request: meta.Mutate,
         first_seq: int,
@@ -165,82 +169,87 @@ class Mutations:
     ) -> tuple[int, list[OpResult]]:
         names = {key: True for op in ops for key in op_names(op)}
         if request.chained:
-            # in a directory delegated to the session nobody else is between checks and log; whoever
-            # latched a name there waits for these very operations
+            # In a directory delegated to this session, no other operation is between its checks and
+            # the log. Any holder of a latch there is waiting for these operations.
             own = session.session
-            names = {key: True for key in names if not led.owns(own, key[1])}
-        await led.latches.take(names)
+            names = {key: True for key in names if not leader.owns(own, key[1])}
+        await leader.latches.take(names)
         try:
             while True:
-                index, answers = await self._attempt(led, session, request, first_seq, ops)
-                lock = _lock_met(answers)
+                index, answers = await self._attempt(leader, session, request, first_seq, ops)
+                lock = _first_lock(answers)
                 if lock is None:
                     return index, answers
-                await self._give_way(led, lock, first_seq, 0)
+                await self._back_off(leader, lock, first_seq, 0)
         finally:
-            led.latches.release(names)
+            leader.latches.release(names)
 
     async def _attempt(
         self,
-        led: LedShard,
+        leader: LedShard,
         session: Session,
         request: meta.Mutate,
         first_seq: int,
         ops: Sequence[Any],
     ) -> tuple[int, list[OpResult]]:
-        state = led.group.state
+        state = leader.group.state
         inos = _touched(state, ops)
         own = session.session
         acquired = {i for op in ops if isinstance(op, meta.Acquire) for i in (op.ino, *op.more)}
-        await led.recalls.settled(own, acquired)
-        await led.locks.make_way(own, ops)
+        await leader.recalls.settled(own, acquired)
+        await leader.locks.make_way(own, ops)
         keys = {ino_key(i): i in acquired for i in inos if read.write_lease(state, i) != own}
         protected = [op.ino for op in ops if isinstance(op, meta.Protect)]
         keys |= {ino_key(i): True for i in protected}
-        await led.latches.take(keys)
+        await leader.latches.take(keys)
         try:
-            led.table.mark_pending(own, inos)
+            leader.table.mark_pending(own, inos)
             try:
-                if await led.recalls.clear(own, inos) and not request.chained:
-                    self._check_unchanged(led, ops, inos)
+                if await leader.recalls.clear(own, inos) and not request.chained:
+                    self._check_unchanged(leader, ops, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
-                    await led.recalls.recall(protected, but=NOBODY, keep=Lease.READ)
-                if not led.group.is_leader:
-                    raise NotLeader(f"shard {led.shard} moved", leader=led.group.leader)
-                lock = in_doubt(led, _ended(state, ops)) if led.open_parts else None
+                    await leader.recalls.recall(protected, but=NOBODY, keep=Lease.READ)
+                if not leader.group.is_leader:
+                    raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
+                lock = (
+                    in_doubt(leader, _removed_directories(state, ops))
+                    if leader.open_parts
+                    else None
+                )
                 if lock is not None:
-                    return led.group.applied, [OpResult(error=lock.to_wire())]
+                    return leader.group.applied, [OpResult(error=lock.to_wire())]
                 command = commands.ClientOps(
                     session=own,
                     first_seq=first_seq,
                     acked=request.acked,
-                    ops=tuple(led.locks.in_order(own, ops)),
+                    ops=tuple(leader.locks.in_order(own, ops)),
                     chained=request.chained,
                 )
-                with led.reaping_now(_last_names(led, ops)) as unnamed:
-                    # under a quota small files go with their last names; the reaper does the rest
-                    index, (answers, *removed) = await led.propose(command, *reclaims(unnamed))
+                with leader.reaping_now(_last_names(leader, ops)) as unnamed:
+                    # Under a quota, small files are reclaimed with their last link. The reaper does
+                    # the rest.
+                    index, (answers, *removed) = await leader.propose(command, *reclaims(unnamed))
             finally:
-                led.table.clear_pending(own, inos)
+                leader.table.clear_pending(own, inos)
         finally:
-            led.latches.release(keys)
+            leader.latches.release(keys)
         gone = {
             i
             for i, r in zip(unnamed, removed, strict=True)
             if isinstance(r, results.Reclaimed) and r.done
         }
-        self._after(led, session, ops, answers, gone)
+        self._after(leader, session, ops, answers, gone)
         return index, answers
 
-    def _check_unchanged(self, led: LedShard, ops: Sequence[Any], inos: Sequence[int]) -> None:
-        """Raise `Locked` when what a recalled delegation brought changes what is touched."""
-        more = set(_touched(led.group.state, ops)).difference(inos)
-        if more or any(self._transactions.spans(led, op) for op in ops):
-            raise PlanAgain("the names changed meanwhile; try again")
+    def _check_unchanged(self, leader: LedShard, ops: Sequence[Any], inos: Sequence[int]) -> None:
+        """Raise `Locked` if a recalled delegation changed which inodes `ops` touch."""
+        more = set(_touched(leader.group.state, ops)).difference(inos)
+        if more or any(self._transactions.spans(leader, op) for op in ops):
+            raise PlanAgain("the directory entries changed meanwhile; try again")
 
     def _after(
         self,
-        led: LedShard,
+        leader: LedShard,
         session: Session,
         ops: Sequence[Any],
         answers: list[OpResult],
@@ -251,46 +260,46 @@ class Mutations:
                 continue
             match op:
                 case meta.Create(lease=lease) if lease:
-                    led.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
+                    leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                 case meta.Lock():
-                    led.locks.applied(session.session, op)
+                    leader.locks.applied(session.session, op)
                 case meta.MakeOrphan(lease=lease):
-                    led.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
-                    led.orphaned(answer.attrs[0].ino)
+                    leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
+                    leader.orphaned(answer.attrs[0].ino)
                 case meta.Link():
-                    led.orphans.discard(op.ino)
+                    leader.orphans.discard(op.ino)
                 case meta.Unlink() | meta.Rmdir() | meta.Rename():
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
-                            led.orphaned(attr.ino, lingers=led.may_linger(attr))
+                            leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
 
 
-async def _refuse(led: LedShard, session: int, seq: int, error: FsError) -> OpResult:
+async def _refuse(leader: LedShard, session: int, seq: int, error: FsError) -> OpResult:
     """Record a refusal as an operation's answer, so that the same number cannot succeed later."""
     refusal = OpResult(error=error.to_wire())
-    _, (stored,) = await led.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
+    _, (stored,) = await leader.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
     return stored.answer if isinstance(stored, results.Refused) else refusal
 
 
-def _thinned(led: LedShard, session: int, op: Any) -> Any:
-    """Leave out of an `Acquire` what is not free to be had besides; cut what is refused for length.
+def _trimmed(leader: LedShard, session: int, op: Any) -> Any:
+    """Drop contended extra inodes from an `Acquire`, and shorten an oversized xattr value.
 
-    A value that is too long is refused when it is applied: so much of it as shows that is enough.
+    The value is refused when applied, for which one byte over the limit is enough.
     """
     if type(op) is meta.SetXattr and len(op.value) > VALUE_BYTES_MAX:
         return msgspec.structs.replace(op, value=op.value[: VALUE_BYTES_MAX + 1])
     if not isinstance(op, meta.Acquire) or not op.more:
         return op
-    table, state = led.table, led.group.state
-    if table.unasserted or led.open_parts:
+    table, state = leader.table, leader.group.state
+    if table.unasserted or leader.open_parts:
         return msgspec.structs.replace(op, more=())
     more = tuple(
         i
         for i in op.more
-        if shard_of(Ino(i)) == led.shard
+        if shard_of(Ino(i)) == leader.shard
         and read.write_lease(state, i) in {None, session}
         and table.free(i, session)
-        and not led.recalls.running(session, i)
+        and not leader.recalls.running(session, i)
     )
     return msgspec.structs.replace(op, more=more)
 
@@ -300,32 +309,32 @@ def _touched(state: Reader, ops: Sequence[Any]) -> tuple[int, ...]:
 
 
 def op_names(op: Any) -> Iterable[Key]:
-    """Give the latch keys of the names an operation touches."""
+    """Return the latch keys of the directory entries that an operation touches."""
     return dict.fromkeys(name_key(*name) for name in OPERATIONS[type(op)].names(op))
 
 
-def _ended(state: Reader, ops: Sequence[Any]) -> list[int]:
-    """List the directories that would go, or be replaced."""
+def _removed_directories(state: Reader, ops: Sequence[Any]) -> list[int]:
+    """List the directories that the operations would remove or replace."""
     names = [name for op in ops for name in OPERATIONS[type(op)].ends(op)]
     entries = [_entry(state, *name) for name in names]
     return [e.ino for e in entries if e is not None and e.kind == stat.S_IFDIR]
 
 
-def _last_names(led: LedShard, ops: Sequence[Any]) -> list[int]:
+def _last_names(leader: LedShard, ops: Sequence[Any]) -> list[int]:
     """List the files that would lose their last name and must give their quota back at once."""
-    if not led.rooms.version:
+    if not leader.rooms.version:
         return []
     inos: list[int] = []
     for op in ops:
         match op:
             case meta.Unlink():
-                entry = _entry(led.group.state, op.parent, op.name)
+                entry = _entry(leader.group.state, op.parent, op.name)
             case meta.Rename(flags=flags) if not flags & EXCHANGE:
-                entry = _entry(led.group.state, op.new_parent, op.new_name)
+                entry = _entry(leader.group.state, op.new_parent, op.new_name)
             case _:
                 continue
         attr = entry.attr if entry is not None else None
-        if attr is not None and attr.nlink == 1 and not led.may_linger(attr):
+        if attr is not None and attr.nlink == 1 and not leader.may_linger(attr):
             inos.append(attr.ino)
     return inos
 
@@ -334,10 +343,10 @@ def _entry(state: Reader, parent: int, name: bytes) -> meta.Entry | None:
     try:
         return read.lookup(state, parent, name)
     except FsError:
-        return None  # the operation itself will say so
+        return None  # the operation itself reports the error
 
 
-def _lock_met(answers: list[OpResult]) -> Locked | None:
+def _first_lock(answers: list[OpResult]) -> Locked | None:
     for answer in answers:
         if answer.error is not None and answer.error[0] == Locked.code:
             error = from_wire(answer.error)

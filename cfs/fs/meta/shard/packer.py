@@ -1,8 +1,8 @@
-"""The packer: small files move from the metadata store into deduplicated segments.
+"""The packer: moves small files from the metadata store into deduplicated segments.
 
-A worker of each led shard. What was written inline is sealed already, so moving it needs no key:
-chunks that have been inline for `after_s` are looked up in the dedupe index, the new ones packed
-into a segment, and the file's extents switched to it in the log if they still are what they were.
+Runs on each shard leader. Inline data is already encrypted, so moving it needs no key. Chunks that
+have been inline for `after_s` are looked up in the dedupe index, and new ones are packed into a
+segment. A log entry then switches the file's extents, if they have not changed.
 """
 
 from __future__ import annotations
@@ -25,23 +25,25 @@ _LOG = structlog.get_logger()
 
 BATCH_CHUNKS = 1024
 BATCH_BYTES = 3 << 20
-"""Sealed bytes of one round: they fit one segment."""
+"""Encrypted bytes per round, sized to fit one segment."""
 PAUSE_S = 2.0
 COMMANDS_MAX = 16
-"""Files switched in one log entry, and everybody waits while that is applied: with 256 an `fsync`
-took 50 to 120 ms as long as files were packed."""
+"""Files switched per log entry.
+
+Applying an entry blocks the node: with 256 files, an `fsync` took 50 to 120 ms during packing.
+"""
 
 
 class Packs(Protocol):
-    """What is needed of `cfs.fs.data.uploader.Uploader`."""
+    """The part of `cfs.fs.data.uploader.Uploader` that the packer uses."""
 
     async def pack(self, sealed: Sequence[Sealed]) -> list[ChunkRef]:
-        """Store sealed chunks; give where each is, once durable."""
+        """Store encrypted chunks durably and return their locations."""
         ...
 
 
 class Packer:
-    """Packs what is inline in the shards led here."""
+    """Packs the inline data of the shards that this node leads."""
 
     def __init__(self, *, uploader: Packs, clock: WallClock, after_s: float) -> None:
         self._uploader = uploader
@@ -49,30 +51,30 @@ class Packer:
         self._after_ns = int(after_s * 1e9)
         self.packed_chunks = 0
         self.last_error = ""
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         """One shard packs at a time: memory stays bounded, segments get full."""
 
-    async def run(self, led: LedShard) -> None:
-        """Pack for as long as the shard is led here."""
+    async def run(self, leader: LedShard) -> None:
+        """Pack inline data for as long as this node leads the shard."""
         while True:
             await trio.sleep(PAUSE_S)
             try:
-                async with self._turn:
-                    while await self._round(led):
+                async with self._lock:
+                    while await self._round(leader):
                         pass
                 self.last_error = ""
             except CfsError as error:
                 self.last_error = str(error)
-                _LOG.info("pack_failed", shard=led.shard, error=str(error))
+                _LOG.info("pack_failed", shard=leader.shard, error=str(error))
                 await trio.sleep(PAUSE_S)
 
-    async def _round(self, led: LedShard) -> bool:
-        """Pack one batch; give whether there may be more."""
+    async def _round(self, leader: LedShard) -> bool:
+        """Pack one batch; return whether there may be more."""
         horizon = self._clock.time_ns() - self._after_ns
-        found = read.inline_candidates(led.group.state, horizon, BATCH_CHUNKS)
+        candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS)
         batch: list[read.InlineCandidate] = []
         size = 0
-        for candidate in found:
+        for candidate in candidates:
             size += len(candidate.sealed)
             if batch and size > BATCH_BYTES:
                 break
@@ -92,7 +94,7 @@ class Packer:
         packs = [commands.Pack(ino=i, replacements=tuple(r)) for i, r in by_ino.items()]
         replaced = 0
         for start in range(0, len(packs), COMMANDS_MAX):
-            _, done = await led.work(*packs[start : start + COMMANDS_MAX])
+            _, done = await leader.work(*packs[start : start + COMMANDS_MAX])
             replaced += sum(r.replaced for r in done if isinstance(r, results.Packed))
         self.packed_chunks += replaced
         return replaced > 0

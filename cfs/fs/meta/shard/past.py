@@ -1,6 +1,6 @@
-"""Reads of what a snapshot shows: nothing to lease, nothing to recall, the same for ever.
+"""Reads from snapshots, which are immutable and need no leases.
 
-Raises ESTALE where the snapshot is gone, or never was.
+Raises ESTALE if the snapshot does not exist.
 """
 
 from __future__ import annotations
@@ -11,31 +11,31 @@ from cfs.core.meta import history, read
 from cfs.fs.meta.replicas.host import Group
 
 LAYOUT_BYTES_MAX = 1 << 20
-"""A layout reply's extents and inline bytes; of the present too."""
+"""Limit on the extent and inline bytes of a layout reply, also for live files."""
 ENTRIES_MAX = 1024
-"""Of one listing's reply; of the present too."""
+"""Limit on the entries of a readdir reply, also for live directories."""
 
 
 def state_of(group: Group, epoch: int) -> Reader:
-    """Give the records of a snapshot, or of the present (0)."""
+    """Return the records of a snapshot, or the live records for epoch 0."""
     return history.past(group.state, epoch) if epoch else group.state
 
 
 def lookup(group: Group, request: meta.Lookup) -> meta.LookupReply:
-    """Find a name."""
+    """Look up a directory entry in a snapshot."""
     state = history.past(group.state, request.snapshot)
     entry = read.lookup(state, request.parent, request.name)
     return meta.LookupReply(at=group.applied, entry=entry, directory_lease=0, lease=0)
 
 
 def attributes(group: Group, request: meta.GetAttr) -> meta.GetAttrReply:
-    """Read attributes."""
+    """Read an inode's attributes from a snapshot."""
     attr = read.attr(history.past(group.state, request.snapshot), request.ino)
     return meta.GetAttrReply(at=group.applied, attr=attr, lease=0)
 
 
 def listing(group: Group, request: meta.ReadDir) -> meta.ReadDirReply:
-    """List a directory."""
+    """List a directory in a snapshot."""
     state = history.past(group.state, request.snapshot)
     limit = min(request.limit, ENTRIES_MAX)
     entries, end = read.listing(state, request.ino, request.cookie, limit)
@@ -45,7 +45,7 @@ def listing(group: Group, request: meta.ReadDir) -> meta.ReadDirReply:
 
 
 def layout(group: Group, request: meta.Layout) -> meta.LayoutReply:
-    """Read extents."""
+    """Read a file's extents from a snapshot."""
     state = history.past(group.state, request.snapshot)
     attr = read.attr(state, request.ino)
     extents, end = read.layout(state, request.ino, request.offset, request.length, LAYOUT_BYTES_MAX)

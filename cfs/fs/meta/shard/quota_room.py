@@ -1,8 +1,8 @@
-"""Fetching more of a quota for a shard before an operation that would find too little of it.
+"""Requests a larger quota share for a shard before an operation would exceed it.
 
-Each shard has a part of every limit; the root leader moves parts to where they are wanted. It is
-asked only when the part here does not suffice, by one operation at a time. While it cannot be asked
-the operation is not refused but has to come again.
+Each shard has a share of every limit, and the root leader moves shares to where they are needed. It
+is called only when the local share is too small, by one operation at a time. If it is unreachable,
+the operation gets a retryable error instead of a refusal.
 """
 
 from __future__ import annotations
@@ -22,34 +22,34 @@ from cfs.fs.meta.replicas.host import Group
 ASK_S = 10.0
 
 Call = Callable[..., Awaitable[Any]]
-"""`cfs.fs.meta.transactions.leaders.Leaders.call`."""
+"""The type of `cfs.fs.meta.transactions.leaders.Leaders.call`."""
 
 
 class Rooms:
-    """The room in quotas of one led shard."""
+    """One shard's shares of the quota limits."""
 
     def __init__(self, *, shard: int, group: Group) -> None:
         self._shard = shard
         self._group = group
-        self._asking = trio.Lock()
+        self._request_lock = trio.Lock()
 
     @property
     def version(self) -> int:
-        """Give the version of the set of what is limited; 0: nothing ever was."""
+        """The version of the set of limited quota domains; 0 if there never was a limit."""
         return read.totals(self._group.state).limits
 
     def limited(self) -> GetLimitsReply:
-        """Give what is limited."""
-        found = quota.usages(self._group.state)
-        domains = tuple(domain for domain, there in found if quota.is_limited(there))
+        """Return the quota domains that have a limit."""
+        usages = quota.usages(self._group.state)
+        domains = tuple(domain for domain, usage in usages if quota.is_limited(usage))
         return GetLimitsReply(version=self.version, domains=domains)
 
     async def make(self, call: Call, ops: Sequence[Any], steps: Sequence[Step] = ()) -> None:
-        """Return when there is room for the operations, or there can be none. Raises Retryable."""
+        """Obtain enough quota share for the operations, if possible. Raises Retryable."""
         state = self._group.state
         if not self.version or not needs.lacking(state, ops, steps):
             return
-        async with self._asking:
+        async with self._request_lock:
             wants = needs.lacking(state, ops, steps)
             if not wants:
                 return
@@ -57,6 +57,8 @@ class Rooms:
             try:
                 await call(ROOT_GROUP, "root.room", request, timeout_s=ASK_S)
             except DeadlineExceeded as error:
-                raise Unavailable("who shares quotas out cannot be asked now") from error
+                raise Unavailable(
+                    "the root leader, which distributes quotas, is unreachable"
+                ) from error
             except CfsError as error:
-                raise Unavailable(f"quotas could not be shared out: {error}") from error
+                raise Unavailable(f"quotas could not be redistributed: {error}") from error

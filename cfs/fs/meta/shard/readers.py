@@ -1,8 +1,8 @@
-"""Clients that may only read: their certificates say so (role `reader`), whatever they were told.
+"""Enforces read-only access for `reader` certificates and on secondary sites.
 
-The table of methods keeps them from what changes segments, the trash or the cluster; here is what
-they may put into a shard's log: locks on what they read, and leases given back. Not the claim on
-the whole file system, which would keep everybody else out.
+The method table already keeps readers from changing segments, the trash or the cluster. In a
+shard's log they may only lock files that they read and release leases. They may not claim the whole
+file system, which would lock out all other clients.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from cfs.core.meta.operations import OPERATIONS
 
 
 def check_reader(ops: Sequence[object]) -> None:
-    """Raise EROFS for operations of which one changes anything."""
-    _check(ops, "this client's certificate lets it only read")
+    """Raise EROFS if any operation of a read-only client makes a change."""
+    _check(ops, "this client's certificate is read-only")
 
 
 def check_follower(ops: Sequence[object]) -> None:
-    """Raise EROFS likewise, at a site that follows another."""
-    _check(ops, "this site follows another, which is where changes are made")
+    """Raise EROFS if any operation on a secondary site makes a change."""
+    _check(ops, "this site is a read-only secondary; make changes on the primary")
 
 
-def _check(ops: Sequence[object], why: str) -> None:
+def _check(ops: Sequence[object], reason: str) -> None:
     for op in ops:
         row = OPERATIONS.get(type(op))
         if row is None or not row.is_reading(op):
-            raise FsError(errno.EROFS, f"{type(op).__name__}: {why}")
+            raise FsError(errno.EROFS, f"{type(op).__name__}: {reason}")

@@ -1,9 +1,9 @@
-"""The reaper: inodes without a name go once nobody has them open; cut files are trimmed.
+"""The reaper: reclaims unlinked inodes once they are closed, and trims truncated files.
 
-An inode lingers for some seconds after its last name is removed (`LedShard.orphaned`).
+An inode lingers for some seconds after its last link is removed (`LedShard.orphaned`).
 
-A worker of each led shard. Right after the shard changed hands it waits until every session had
-the chance to reassert its OPEN pins. Removal is in bounded steps, each a log entry.
+Runs on each shard leader. After an election it waits until every session has had the chance to
+reassert its OPEN pins. Removal proceeds in bounded steps of one log entry each.
 """
 
 from __future__ import annotations
@@ -21,73 +21,74 @@ from cfs.fs.meta.shard.led import ORPHANS_MAX, LedShard
 _LOG = structlog.get_logger()
 
 STEP_RECORDS = 128
-"""Removed in one log entry, of all its orphans together: 47 us each, and everybody waits."""
+"""Records removed per log entry, over all its orphans; each blocks the node for 47 us."""
 RECORDS_MIN = 4
-"""Of one of them: most files have fewer."""
+"""Minimum records removed per orphan and log entry; most files have fewer."""
 BATCH = 32
-"""Orphans in one log entry."""
+"""The number of orphans per log entry."""
 RESCAN_S = 30.0
 GATHER_S = 0.1
 """The reaper wakes this much later than a lingering inode is due, so that entries fill up."""
 
 
 def reclaims(inos: Sequence[int]) -> list[commands.Reclaim]:
-    """Give what removes orphans, or begins to, in one log entry."""
+    """Return the commands that reclaim these orphans, at least partly, in one log entry."""
     budget = max(RECORDS_MIN, STEP_RECORDS // max(1, len(inos)))
     return [commands.Reclaim(ino=ino, budget=budget) for ino in inos]
 
 
-async def reap(led: LedShard) -> None:
-    """Reclaim orphans for as long as the shard is led here."""
-    await trio.sleep_until(led.recalls.term_over_at)
-    untold: set[int] = set()
+async def reap(leader: LedShard) -> None:
+    """Reclaim orphans for as long as this node leads the shard."""
+    await trio.sleep_until(leader.recalls.term_over_at)
+    untracked: set[int] = set()
     rescan_at = trio.current_time() + RESCAN_S
     while True:
-        led.reap = trio.Event()
+        leader.reap = trio.Event()
         try:
-            await _round(led)
-            while _trimming(led):
-                await led.work()  # every entry trims some of what was cut short or deleted
+            await _round(leader)
+            while _trimming(leader):
+                await leader.work()  # every entry trims some truncated or deleted data
         except Retryable as error:
-            _LOG.info("reap_failed", shard=led.shard, error=str(error))
+            _LOG.info("reap_failed", shard=leader.shard, error=str(error))
             await trio.sleep(1)
-        with trio.move_on_at(min(rescan_at, _due_at(led))):
-            await led.reap.wait()
+        with trio.move_on_at(min(rescan_at, _due_at(leader))):
+            await leader.reap.wait()
         if trio.current_time() >= rescan_at:
-            untold = _rescan(led, untold)
+            untracked = _rescan(leader, untracked)
             rescan_at += RESCAN_S
 
 
-def _due_at(led: LedShard) -> float:
+def _due_at(leader: LedShard) -> float:
     """Return when lingering inodes are next to be reclaimed."""
-    return next(iter(led.lingering.values()), math.inf) + GATHER_S
+    return next(iter(leader.lingering.values()), math.inf) + GATHER_S
 
 
-def _rescan(led: LedShard, before: set[int]) -> set[int]:
-    """Take in orphans that nobody told of: a request given up after it was proposed cannot.
+def _rescan(leader: LedShard, before: set[int]) -> set[int]:
+    """Adopt untracked orphans, left by requests that were cancelled after being proposed.
 
-    Those alone that were there a rescan `before`, too: one just made may not be pinned yet.
+    Only those also seen in the previous scan (`before`) are adopted, because a new one may not be
+    pinned yet.
     """
-    untold = set(read.orphans(led.group.state, 0, ORPHANS_MAX)) - led.orphans
-    led.orphans.update(untold & before)
-    return untold
+    untracked = set(read.orphans(leader.group.state, 0, ORPHANS_MAX)) - leader.orphans
+    leader.orphans.update(untracked & before)
+    return untracked
 
 
-def _trimming(led: LedShard) -> bool:
-    totals = read.totals(led.group.state)
+def _trimming(leader: LedShard) -> bool:
+    totals = read.totals(leader.group.state)
     return totals.doomed > 0 or totals.trims > 0
 
 
-async def _round(led: LedShard) -> None:
+async def _round(leader: LedShard) -> None:
     """Reclaim every orphan that is not pinned. One pass chooses the candidates of many entries."""
-    led.end_lingering()
-    free = [ino for ino in led.orphans if not led.table.opened(ino)]
+    leader.end_lingering()
+    free = [ino for ino in leader.orphans if not leader.table.opened(ino)]
     for start in range(0, len(free), BATCH):
-        async with led.working():
-            with led.reaping_now(free[start : start + BATCH]) as inos:
-                _, done = await led.propose(*reclaims(inos)) if inos else (0, [])
+        async with leader.working():
+            with leader.reaping_now(free[start : start + BATCH]) as inos:
+                _, done = await leader.propose(*reclaims(inos)) if inos else (0, [])
         for ino, result in zip(inos, done, strict=True):
             if not isinstance(result, results.Reclaimed) or result.done:
-                led.orphans.discard(ino)
+                leader.orphans.discard(ino)
             else:
-                led.wake_reaper()  # a large file takes several rounds
+                leader.wake_reaper()  # a large file takes several rounds

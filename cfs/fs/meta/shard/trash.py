@@ -1,4 +1,4 @@
-"""The trash of a led shard: showing it, emptying it when asked, and with time."""
+"""Lists, purges and expires the trash of a shard."""
 
 from __future__ import annotations
 
@@ -22,56 +22,56 @@ PAGE_MAX = 1024
 LOOK_S = 5.0
 
 
-def page(led: LedShard, request: ListTrash) -> Any:
-    """Answer `ListTrash`."""
+def page(leader: LedShard, request: ListTrash) -> Any:
+    """Return one page of the shard's trash."""
     limit = min(max(1, request.limit), PAGE_MAX)
     after = keys.trashed(request.stamp, request.ino) if request.stamp else b""
 
     def now() -> ListTrashReply:
-        state = led.group.state
-        found = list(listing(state, after, limit + 1))
-        thrown = tuple(
+        state = leader.group.state
+        records = list(listing(state, after, limit + 1))
+        entries = tuple(
             Thrown(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
-            for t in found[:limit]
+            for t in records[:limit]
         )
-        return ListTrashReply(thrown=thrown, end=len(found) <= limit)
+        return ListTrashReply(thrown=entries, end=len(records) <= limit)
 
-    return led.serve_read(now)
+    return leader.serve_read(now)
 
 
-async def purge(led: LedShard, request: PurgeTrash) -> meta.Empty:
-    """Answer `PurgeTrash`."""
+async def purge(leader: LedShard, request: PurgeTrash) -> meta.Empty:
+    """Permanently delete the requested inodes from the trash."""
     inos = request.inos
     for start in range(0, len(inos), EMPTIED_MAX):
-        await _empty(led, commands.EmptyTrash(inos=inos[start : start + EMPTIED_MAX]))
+        await _empty(leader, commands.EmptyTrash(inos=inos[start : start + EMPTIED_MAX]))
     return meta.Empty()
 
 
-async def set_retention(led: LedShard, command: commands.SetTrash) -> results.Result:
+async def set_retention(leader: LedShard, command: commands.SetTrash) -> results.Result:
     """Apply `SetTrash`, and return when no client can act on the setting from before.
 
     A client that knows of no trash drops the dirty data of a file that it removes. It learns the
     setting with each renewal of its leases, so the leases renewed until now have to run out.
     """
-    _, (result,) = await led.propose(command)
+    _, (result,) = await leader.propose(command)
     if command.keep_s:
         await trio.sleep((TERM_MS + MARGIN_MS) / 1000)
     return result  # type: ignore[no-any-return]
 
 
-async def expire(led: LedShard, clock: WallClock) -> None:
-    """Empty the trash of what is too old, for as long as the shard is led here."""
+async def expire(leader: LedShard, clock: WallClock) -> None:
+    """Delete expired trash for as long as this node leads the shard."""
     while True:
         try:
-            while before_ns := is_due(led.group.state, clock.time_ns()):
-                await _empty(led, commands.EmptyTrash(before_ns=before_ns))
+            while before_ns := is_due(leader.group.state, clock.time_ns()):
+                await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
         except Retryable as error:
-            _LOG.info("trash_failed", shard=led.shard, error=str(error))
+            _LOG.info("trash_failed", shard=leader.shard, error=str(error))
         await trio.sleep(LOOK_S)
 
 
-async def _empty(led: LedShard, command: commands.EmptyTrash) -> None:
-    _, (result,) = await led.work(command)
+async def _empty(leader: LedShard, command: commands.EmptyTrash) -> None:
+    _, (result,) = await leader.work(command)
     if isinstance(result, results.Emptied):
         for ino in result.inos:
-            led.orphaned(ino)
+            leader.orphaned(ino)

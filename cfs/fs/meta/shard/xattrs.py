@@ -1,4 +1,4 @@
-"""Reading extended attributes: now, or as a snapshot has them."""
+"""Reads extended attributes from the live tree or a snapshot."""
 
 from __future__ import annotations
 
@@ -11,20 +11,22 @@ from cfs.fs.meta.shard.led import LedShard
 INO_MAX = (1 << 64) - 1
 
 
-def value(led: LedShard, request: meta.GetXattr) -> meta.XattrReply:
-    """Give one attribute. Raises ENOENT, ENODATA."""
-    state = past.state_of(led.group, request.snapshot)
-    found = read.xattr(state, request.ino, request.name)
-    return meta.XattrReply(at=led.group.applied, value=found)
+def value(leader: LedShard, request: meta.GetXattr) -> meta.XattrReply:
+    """Return the value of one extended attribute. Raises ENOENT, ENODATA."""
+    state = past.state_of(leader.group, request.snapshot)
+    data = read.xattr(state, request.ino, request.name)
+    return meta.XattrReply(at=leader.group.applied, value=data)
 
 
-def names(led: LedShard, request: meta.ListXattr) -> meta.XattrReply:
-    """Give the names of all, and how far around it inodes have none. Raises ENOENT."""
-    state = past.state_of(led.group, request.snapshot)
-    found = read.xattr_names(state, request.ino)
+def names(leader: LedShard, request: meta.ListXattr) -> meta.XattrReply:
+    """Return an inode's xattr names and the inode range around it with none. Raises ENOENT."""
+    state = past.state_of(leader.group, request.snapshot)
+    xattr_names = read.xattr_names(state, request.ino)
     if request.snapshot:
-        return meta.XattrReply(at=led.group.applied, names=found)
-    return meta.XattrReply(at=led.group.applied, names=found, bare=_bare(state, request.ino))
+        return meta.XattrReply(at=leader.group.applied, names=xattr_names)
+    return meta.XattrReply(
+        at=leader.group.applied, names=xattr_names, bare=_bare(state, request.ino)
+    )
 
 
 def _bare(state: Reader, ino: int) -> tuple[int, int]:

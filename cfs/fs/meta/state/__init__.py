@@ -1,11 +1,12 @@
 """The applied state of every group.
 
-state         LMDB behind the overlay
-overlay       changes in memory above a sorted store
-group_record  a group's own record in LMDB; keys and hashes
-transaction   one command's changes, all or nothing
-snapshot      a group's state as a stream of pieces, to another replica
-exporter      the same to a backup
-moment        what a group held at a mark, for another site; `tracker`: what changed since,
-              in `keys_kept`
+state           LMDB behind an in-memory overlay
+overlay         in-memory changes on top of a sorted store
+group_record    a group's header record in LMDB, key layout and record hashes
+transaction     one command's changes, applied atomically
+snapshot        streams a group's state to another replica
+exporter        streams a group's state to a backup or a secondary site
+recovery_point  reads a group's records as of a mark, for a secondary site
+tracker         tracks the keys that changed between marks
+key_set         a compact set of keys
 """

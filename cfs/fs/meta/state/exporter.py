@@ -1,13 +1,13 @@
-"""Streams a group's state to a backup: one instant of it, piece by piece, asked for one by one.
+"""Streams a point-in-time copy of a group's state to a backup, one piece per request.
 
-A stream begins at a leader that has applied all that is committed; the instant is LMDB's, so what
-is changed meanwhile is not seen. While an instant is open no old page is used again, and when the
-database has to grow for that the instant is lost. So what a backup has not asked for after `HELD_S`
-is copied into a file without a name, compressed, and comes from there however long it takes.
+A stream starts on a leader that has applied all committed entries. It reads an LMDB view, so it
+does not see later changes. An open view prevents page reuse, and is invalidated if the database
+must grow as a result. So any data not fetched within `HELD_S` is compressed into an unnamed spool
+file and served from there, however long that takes.
 
-What a stream holds: at first an instant, later at most a compressed copy of the group on the node's
-disk; one piece in memory. A stream that nobody asks of for `IDLE_S`, not even to keep it open, is
-closed, and its file is gone; so it is when the process ends.
+A stream holds a view at first, later at most a compressed copy of the group on disk, and one piece
+in memory. It is closed, and its file freed, after `IDLE_S` without a request or keepalive, or when
+the process exits.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ IDLE_S = 120.0
 HELD_S = 30.0
 LOOK_S = 10.0
 ROOM_BYTES_MIN = 1 << 30
-"""Left free on the node's disk, which the log needs more than a backup does."""
+"""Disk space that spooling leaves free, because the log needs it more than a backup."""
 
 
 class Exporter:
@@ -48,28 +48,28 @@ class Exporter:
         self._token = 0
         self.handlers: Mapping[str, Handler] = {
             "meta.export": self._export,
-            "site.export": self._share,
+            "site.export": self._export_to_site,
         }
 
     async def run(self) -> None:
-        """Copy what is held for long and close idle streams, until cancelled."""
+        """Spool long-running streams and close idle ones, until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._copy_held)
                 while True:
                     await trio.sleep(LOOK_S)
-                    self._look()
+                    self._close_idle()
         finally:
             for token in list(self._streams):
                 self._close(token)
 
-    def _look(self) -> None:
+    def _close_idle(self) -> None:
         now = trio.current_time()
         for token, stream in list(self._streams.items()):
             if stream.used_at < now - IDLE_S and not stream.turn.locked():
                 self._close(token)
             elif stream.used_at < now - HELD_S:
-                stream.last = b""  # what was not asked for again by now has arrived
+                stream.last = b""  # not requested again by now, so it has arrived
 
     async def _copy_held(self) -> None:
         while True:
@@ -85,8 +85,8 @@ class Exporter:
                         self._close(token)
 
     async def _copy(self, stream: _Stream) -> None:
-        """Copy what is left of a stream, so that its instant ends; half of the time at most."""
-        while stream.holds_instant:
+        """Spool the rest of a stream to release its view, at a duty cycle of at most half."""
+        while stream.holds_view:
             began = trio.current_time()
             async with stream.turn:
                 await self._host.threads.run(stream.copy_piece)
@@ -99,16 +99,16 @@ class Exporter:
             return await self._begin(request), b""
         stream = self._streams.get(request.token)
         if stream is None:
-            raise NotFound("no such stream of a group's state is open: begin the backup again")
+            raise NotFound("this export stream is not open: start the backup again")
         stream.used_at = trio.current_time()
         if request.sequence == KEEP_OPEN:
             return ExportStateReply(token=request.token), b""
         async with stream.turn:
             if request.sequence == stream.sequence:
-                with trio.CancelScope(shield=True):  # what was taken out is to be given to somebody
+                with trio.CancelScope(shield=True):  # a piece that was read must not be lost
                     await self._next(request.token, stream)
             elif request.sequence != stream.sequence - 1 or not (stream.last or stream.ended):
-                raise NotFound("this piece of a group's state was given: begin the backup again")
+                raise NotFound("this piece of the export was already sent: start the backup again")
         return ExportStateReply(token=request.token, end=not stream.last), stream.last
 
     async def _next(self, token: int, stream: _Stream) -> None:
@@ -120,13 +120,13 @@ class Exporter:
         stream.sequence += 1
         stream.used_at = trio.current_time()
 
-    async def _share(
+    async def _export_to_site(
         self, context: Context, request: ExportState, payload: Any
     ) -> tuple[ExportStateReply, bytes]:
-        """Answer another site: what both have, as of a moment that was marked for it."""
+        """Export the replicated records of a marked recovery point to another site."""
         stream = self._streams.get(request.token)
         if not (request.mark and request.group) or (stream is not None and not stream.shared):
-            raise Refused("another site reads only moments that were marked for it")
+            raise Refused("another site may read only recovery points that were marked for it")
         return await self._export(context, request, payload)
 
     async def _begin(self, request: ExportState) -> ExportStateReply:
@@ -135,10 +135,10 @@ class Exporter:
         if group is None:
             raise NotLeader(f"group {number} has no replica on node {host.node}", leader=None)
         if sum(not stream.ended for stream in self._streams.values()) >= STREAMS_MAX:
-            raise Unavailable("too many streams of state are open: end other backups first")
+            raise Unavailable("too many export streams are open: stop other backups first")
         await group.read_barrier()
         if request.mark:
-            changes, whole = await self._moment(group, request)
+            changes, whole = await self._open_recovery_point(group, request)
             return ExportStateReply(token=self._opened(_Stream(number, changes)), whole=whole)
         async with group.replayed():
             await host.flush()
@@ -150,18 +150,20 @@ class Exporter:
         self._streams[self._token] = stream
         return self._token
 
-    async def _moment(self, group: Group, request: ExportState) -> tuple[moment.Outgoing, bool]:
-        """Begin to send what a group held at a mark; and whether that is all of it."""
+    async def _open_recovery_point(
+        self, group: Group, request: ExportState
+    ) -> tuple[moment.Outgoing, bool]:
+        """Open the stream of a recovery point; also return whether it is a full copy."""
         tracker = group.state.tracker
         before = None if tracker is None or tracker.latest != request.mark else tracker.before
         if tracker is None or before is None:
-            raise NotFound("this moment was forgotten: mark another")
+            raise NotFound("this recovery point is no longer tracked: mark another")
         await self._host.flush()
         changed = tracker.between(request.since, request.mark)
         store = self._host.state.store
         out = await self._host.threads.run(moment.Outgoing, store, group.group, before, changed)
         if tracker.before is before:
-            tracker.before = None  # the instant has the rest
+            tracker.before = None  # the view hides later changes
         return out, changed is None
 
     def _close(self, token: int) -> None:
@@ -171,28 +173,28 @@ class Exporter:
 
 
 class _Stream:
-    """One stream. `next_piece` and `copy_piece` block; one at a time, in threads: see `turn`."""
+    """One export stream. `next_piece` and `copy_piece` block; hold `turn` to call them."""
 
     def __init__(self, group: int, out: Outgoing | moment.Outgoing) -> None:
         self.group = group
         self.shared = isinstance(out, moment.Outgoing)
         self.began_at = self.used_at = trio.current_time()
         self.sequence = 0
-        """Of the piece that comes next."""
+        """The sequence number of the next piece."""
         self.last = b""
-        """The piece before it, for who did not get it."""
+        """The previous piece, kept in case the caller retries."""
         self.turn = trio.Lock()
         self.ended = False
         self._out: Outgoing | moment.Outgoing | None = out
-        self._copy: _Copy | None = None
+        self._copy: _Spool | None = None
 
     @property
-    def holds_instant(self) -> bool:
-        """Tell whether LMDB keeps old pages for it."""
+    def holds_view(self) -> bool:
+        """Whether the stream still holds an LMDB view."""
         return self._out is not None
 
     def next_piece(self) -> bytes:
-        """Give the next piece; empty at the end."""
+        """Return the next piece of the export; empty at the end."""
         piece = self._copy.take() if self._copy is not None else b""
         if not piece and self._out is not None:
             piece = self._out.next_piece()
@@ -201,10 +203,10 @@ class _Stream:
         return piece
 
     def copy_piece(self) -> None:
-        """Copy one more piece; at the end let go of the instant. Raises NoSpace, OSError."""
+        """Spool one more piece, releasing the view at the end. Raises NoSpace, OSError."""
         if self._out is None:
             return
-        self._copy = self._copy or _Copy()
+        self._copy = self._copy or _Spool()
         piece = self._out.next_piece()
         if piece:
             self._copy.add(piece)
@@ -213,7 +215,7 @@ class _Stream:
             self._out = None
 
     def close(self) -> None:
-        """Hold nothing any more."""
+        """Release the stream's view and spool file."""
         self.ended = True
         out, self._out = self._out, None
         copy, self._copy = self._copy, None
@@ -223,18 +225,18 @@ class _Stream:
             copy.close()
 
 
-class _Copy:
-    """Pieces in a file without a name: they leave it in the order they came."""
+class _Spool:
+    """A FIFO of compressed pieces in an unnamed temporary file."""
 
     def __init__(self) -> None:
-        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - `close` is its end
+        self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed by `close`
         self._sizes: deque[int] = deque()
         self._read = self._written = 0
 
     def add(self, piece: bytes) -> None:
-        """Add a piece. Raises NoSpace while little is left for the log."""
+        """Append a piece. Raises NoSpace if the disk is low on space."""
         if shutil.disk_usage(self._file.fileno()).free < ROOM_BYTES_MIN:
-            raise NoSpace("no room on the node's disk to keep the state that a backup reads slowly")
+            raise NoSpace("no free space on the node's disk to spool the state for a slow backup")
         packed = zstandard.ZstdCompressor(level=1).compress(piece)
         self._file.seek(self._written)
         self._file.write(packed)
@@ -242,7 +244,7 @@ class _Copy:
         self._written += len(packed)
 
     def take(self) -> bytes:
-        """Take the oldest piece out; empty: there is none."""
+        """Remove and return the oldest piece; empty if there is none."""
         if not self._sizes:
             return b""
         size = self._sizes.popleft()
@@ -251,5 +253,5 @@ class _Copy:
         return zstandard.ZstdDecompressor().decompress(self._file.read(size))
 
     def close(self) -> None:
-        """Remove it."""
+        """Close and delete the spool file."""
         self._file.close()

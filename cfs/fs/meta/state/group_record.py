@@ -1,4 +1,4 @@
-"""A group's own record in LMDB, and the keys and hashes of all its records; see `state`."""
+"""A group's header record in LMDB, and its key layout and record hashes; see `state`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,10 @@ _pack_length = struct.Struct("<I").pack
 
 
 class GroupRecord(msgspec.Struct, frozen=True, array_like=True):
-    """What LMDB keeps of a group beside its records."""
+    """A group's header in LMDB: slot, applied position, membership and digest."""
 
     level: int
-    """Of the group (`cfs.core.levels`). Release 0.1 takes it for this record's version, and refuses
-    whatever is not 1."""
+    """The group's feature level. Release 0.1 reads it as a version and accepts only 1."""
     slot: int
     applied: int
     term: int
@@ -41,27 +40,27 @@ _encode_group = msgspec.msgpack.Encoder().encode
 
 
 def record_hash(key: bytes, value: bytes) -> int:
-    """Give one record's share of a digest."""
+    """Return one record's contribution to the state digest."""
     digest = hashlib.blake2b(_pack_length(len(key)) + key + value, digest_size=16).digest()
     return int.from_bytes(digest, "little")
 
 
 def slot_range(slot: int) -> tuple[bytes, bytes]:
-    """Give the bounds of a slot's keys in LMDB."""
+    """Return the LMDB key range of a state slot."""
     return pack_slot(slot), pack_slot(slot + 1)
 
 
 def meta_key(group: int) -> bytes:
-    """Give the LMDB key of a group's own record."""
+    """Return the LMDB key of a group's header record."""
     return META_PREFIX + group.to_bytes(2, "big")
 
 
 def encode_group(record: GroupRecord) -> bytes:
-    """Give the bytes of a group's own record."""
+    """Encode a group's header record."""
     return _encode_group(record)
 
 
 def decode_group(data: bytes) -> GroupRecord:
-    """Read a group's own record. Raises Newer when its level is not known here."""
+    """Decode a group's header record. Raises Newer for an unknown feature level."""
     levels.follow(_decode_head(data)[0], _FORMAT.name)
     return _decode_group(data)

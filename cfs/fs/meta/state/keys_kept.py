@@ -1,4 +1,4 @@
-"""Many keys in little memory: the latest as a set, earlier ones packed in runs.
+"""A compact set of keys: recent ones in a Python set, older ones in compressed runs.
 
 A run has its keys in order, each behind its length (u16, big endian), compressed: some 6 bytes a
 key in place of 110.
@@ -12,11 +12,11 @@ from collections.abc import Iterator
 import zstandard
 
 RUN_KEYS = 8192
-"""Packed at a time: that takes 4 ms, and everybody waits."""
+"""Keys per compressed run; compressing one blocks the event loop for 4 ms."""
 
 
 class KeysKept:
-    """Keys, given in order and once."""
+    """A compact set of keys that iterates in sorted order."""
 
     __slots__ = ("_latest", "_packed", "_runs")
 
@@ -26,11 +26,11 @@ class KeysKept:
         self._packed = 0
 
     def __len__(self) -> int:
-        """Count them; those of several runs once for each."""
+        """Return the number of keys, counting a key once for each run that has it."""
         return self._packed + len(self._latest)
 
     def add(self, key: bytes) -> None:
-        """Keep a key."""
+        """Add a key."""
         self._latest.add(key)
         if len(self._latest) >= RUN_KEYS:
             joined = b"".join(len(k).to_bytes(2, "big") + k for k in sorted(self._latest))
@@ -39,21 +39,21 @@ class KeysKept:
             self._latest.clear()
 
     def add_all(self, others: KeysKept) -> None:
-        """Keep those of `others`, too."""
+        """Add all keys of another set."""
         self._runs += others._runs
         self._packed += others._packed
         for key in others._latest:
             self.add(key)
 
     def copy(self) -> KeysKept:
-        """Give what is kept now, for another thread."""
+        """Return a copy of the set, for use in another thread."""
         same = KeysKept()
         same._latest, same._runs = set(self._latest), list(self._runs)
         same._packed = self._packed
         return same
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield them."""
+        """Yield the distinct keys in sorted order."""
         last = None
         for key in heapq.merge(sorted(self._latest), *map(_keys_of, self._runs)):
             if key != last:

@@ -1,8 +1,8 @@
-"""What a shard held at a mark: all of it, or what changed since an earlier one; for another site.
+"""Reads a shard's records at a recovery point, in full or as a delta, for another site.
 
-LMDB gives one instant soon after the mark; what had changed in between is put back from what the
-tracker kept. Pieces are those of `snapshot`, with one byte before each value: 1, or 0 and nothing
-for a record that is gone.
+An LMDB view is opened soon after the mark, and changes in between are undone with the tracker's old
+values. Pieces use the format of `snapshot`, with one byte before each value: 1, or 0 without a
+value for a deleted record.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ GONE = b"\0"
 
 
 class Outgoing:
-    """A moment on its way; `next_piece` and `close` block."""
+    """An outgoing stream of a recovery point's records; `next_piece` and `close` block."""
 
     def __init__(
         self, store: InstantStore, group: int, before: Changes, keys: Iterable[bytes] | None
     ) -> None:
-        """`keys`: what to send, in order; None: everything."""
+        """Open a view; `keys` lists the keys to send in order, or is None for all."""
         self._view = store.view()
         data = self._view.get(meta_key(group))
         assert data is not None
@@ -34,20 +34,20 @@ class Outgoing:
         self._records = self._all() if keys is None else self._some(keys)
 
     def next_piece(self) -> bytes:
-        """Give the next piece; empty at the end."""
-        found: list[tuple[bytes, bytes]] = []
+        """Return the next piece of records; empty at the end."""
+        records: list[tuple[bytes, bytes]] = []
         size = 0
         for key, value in self._records:
             if key[0] not in SHARED:
                 continue
-            found.append((key, GONE if value is None else THERE + value))
-            size += len(found[-1][0]) + len(found[-1][1])
+            records.append((key, GONE if value is None else THERE + value))
+            size += len(records[-1][0]) + len(records[-1][1])
             if size >= PIECE_BYTES // 2:
                 break
-        return piece_of(found)
+        return piece_of(records)
 
     def close(self) -> None:
-        """Let go of the instant."""
+        """Release the LMDB view."""
         self._view.close()
 
     def _some(self, keys: Iterable[bytes]) -> Iterator[tuple[bytes, bytes | None]]:
@@ -57,8 +57,8 @@ class Outgoing:
 
     def _all(self) -> Iterator[tuple[bytes, bytes | None]]:
         waiting = sorted(self._before.items(), reverse=True)
-        for found, value in self._view.scan(*slot_range(self._slot)):
-            key = found[2:]
+        for stored_key, value in self._view.scan(*slot_range(self._slot)):
+            key = stored_key[2:]
             while waiting and waiting[-1][0] < key:
                 yield waiting.pop()
             if waiting and waiting[-1][0] == key:

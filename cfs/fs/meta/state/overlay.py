@@ -1,9 +1,8 @@
-"""Changes in memory above a sorted store: one layer, and the merge of several with what is below.
+"""Layers of in-memory changes, and their merge with an underlying sorted store.
 
-A layer maps keys to values, None for deleted. Putting costs one dict store; the sorted order is
-made up for when a scan needs it. `merged` reads each layer in pieces and finds its place again by
-key, so a layer may change while a scan is open: what it then shows of *new* keys is undefined,
-what was there before is shown once.
+A layer maps keys to values, or to None for deleted. A put costs one dict store, and keys are sorted
+lazily when a scan needs them. `merged` reads each layer in pieces and resumes by key, so a layer
+may change during a scan. *New* keys may or may not appear, and existing keys appear once.
 """
 
 from __future__ import annotations
@@ -29,19 +28,19 @@ class Layer:
         self._unsorted: list[bytes] = []
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """Set `key`, or note it deleted."""
+        """Set `key`, or mark it as deleted if `value` is None."""
         if key not in self.values:
             self._unsorted.append(key)
         self.values[key] = value
 
     def put_all(self, changes: Changes) -> None:
-        """Put each."""
+        """Apply several changes to the layer."""
         values = self.values
         self._unsorted += [key for key in changes if key not in values]
         values.update(changes)
 
     def piece(self, start: bytes, end: bytes, count: int, *, reverse: bool) -> list[bytes]:
-        """Give up to `count` keys in `[start, end)`, from the start or from the end."""
+        """Return up to `count` keys in `[start, end)`, in forward or reverse order."""
         keys = self.keys
         if self._unsorted:
             if len(self._unsorted) > len(keys) // 8:
@@ -98,7 +97,7 @@ def _over(
     upper: Iterator[_Tagged], lower: Iterator[tuple[bytes, bytes]] | Iterator[_Tagged], *,
     reverse: bool,
 ) -> Iterator[_Tagged]:  # fmt: skip
-    """Merge two ordered walks; where both have a key, the upper one speaks."""
+    """Merge two sorted iterators; for equal keys the upper one wins."""
     high = next(upper, None)
     low: _Tagged | None = next(lower, None)
     while high is not None and low is not None:

@@ -1,6 +1,6 @@
-"""A group's whole state on its way to another replica: read in pieces, staged, installed.
+"""Raft snapshots: a group's whole state, read in pieces, then staged and installed.
 
-The sender reads one instant of LMDB (`Outgoing`); the receiver fills a slot that no group uses
+The sender reads an LMDB view (`Outgoing`); the receiver fills a slot that no group uses
 (`Incoming`) and compares the digest; the host then points the group to that slot in one
 transaction (`install_record`). Memory: one piece at a time on either side. A crash before the
 last step leaves records in a slot without a group, which `wipe` removes.
@@ -36,7 +36,7 @@ from cfs.fs.meta.state.group_record import (
     slot_range,
 )
 
-_FORMAT = Format("a group's state sent here", "that replica is not filled", levels=())
+_FORMAT = Format("a received Raft snapshot", "the replica does not install it", levels=())
 PIECE_BYTES = 1 << 20
 _WIPE_RECORDS = 4096
 _LENGTHS = struct.Struct("<II")
@@ -44,10 +44,10 @@ _DIGEST_MASK = (1 << 128) - 1
 
 
 class Header(msgspec.Struct, frozen=True, array_like=True):
-    """What a snapshot says of itself."""
+    """A snapshot's feature level, log position and digest."""
 
     level: int
-    """Of the group; release 0.1 takes it for a version, and refuses whatever is not 1."""
+    """The group's feature level. Release 0.1 reads it as a version and accepts only 1."""
     meta: SnapshotMeta
     digest: bytes
 
@@ -65,7 +65,7 @@ def read_header(data: bytes) -> Header:
 
 
 def records_of(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of a piece. Raises Malformed for bytes that are none."""
+    """Yield the records of a snapshot piece. Raises Malformed."""
     offset = 0
     while offset < len(piece):
         start = offset + _LENGTHS.size
@@ -74,19 +74,19 @@ def records_of(piece: bytes) -> Iterator[tuple[bytes, bytes]]:
         key_length, value_length = _LENGTHS.unpack_from(piece, offset)
         offset = start + key_length + value_length
         if not 0 < key_length <= KEY_BYTES_USER_MAX or offset > len(piece):
-            raise Malformed("a snapshot piece holds an impossible length")
+            raise Malformed("a snapshot piece holds an invalid length")
         yield piece[start : start + key_length], piece[start + key_length : offset]
 
 
 def piece_of(records: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Give the piece that holds these records."""
+    """Encode records as a snapshot piece."""
     return b"".join(
         part for key, value in records for part in (_LENGTHS.pack(len(key), len(value)), key, value)
     )
 
 
 class Outgoing:
-    """A group's state in LMDB as of one instant. Raises Unavailable when the map grew meanwhile."""
+    """Reads a snapshot from an LMDB view. Raises Unavailable if the map grows meanwhile."""
 
     def __init__(self, store: InstantStore, group: int) -> None:
         self._view = store.view()
@@ -98,7 +98,7 @@ class Outgoing:
         self._records: Iterator[tuple[bytes, bytes]] = self._view.scan(*slot_range(record.slot))
 
     def next_piece(self) -> bytes:
-        """Give the next piece; empty at the end."""
+        """Return the next snapshot piece; empty at the end."""
         parts: list[bytes] = []
         size = 0
         for key, value in self._records:
@@ -109,7 +109,7 @@ class Outgoing:
         return b"".join(parts)
 
     def close(self) -> None:
-        """Let go of the instant."""
+        """Release the LMDB view."""
         self._view.close()
 
 
@@ -131,7 +131,7 @@ class Incoming:
         self._sum = 0
 
     def take(self, piece: bytes | bytearray | memoryview) -> None:
-        """Stage a piece. Raises Malformed for bytes that are no records."""
+        """Write a piece's records to the staging slot. Raises Malformed."""
         prefix = slot_range(self.slot)[0]
         changes: list[tuple[bytes, bytes | None]] = []
         total = 0
@@ -142,7 +142,7 @@ class Incoming:
         self._sum = self._sum + total & _DIGEST_MASK
 
     def record(self) -> GroupRecord:
-        """Give what makes it the group's state. Raises Corrupt when the digest differs."""
+        """Return the group header that installs the snapshot. Raises Corrupt on a bad digest."""
         if self._sum.to_bytes(16, "little") != self._digest:
             raise Corrupt(f"snapshot at {self.meta.index} arrived with another digest")
         meta = self.meta
@@ -150,9 +150,9 @@ class Incoming:
 
 
 def check_digest(store: InstantStore, group: int) -> SnapshotMeta | None:
-    """Read every record of a group as LMDB holds it, and compare their digest with the kept one.
+    """Read all of a group's records from LMDB and verify them against the stored digest.
 
-    Gives what it holds; None when the group was never flushed. Raises Corrupt when records are
+    Returns the log position, or None if it was never flushed. Raises Corrupt when records are
     missing, superfluous or damaged; Unavailable when the map grew meanwhile.
     """
     view = store.view()
@@ -168,8 +168,10 @@ def check_digest(store: InstantStore, group: int) -> SnapshotMeta | None:
         view.close()
     if record.digest and (total & _DIGEST_MASK).to_bytes(16, "little") != record.digest:
         raise Corrupt(
-            f"group {group}: the records at {record.applied} have another digest than was kept: "
-            "remove this replica and let its peers rebuild it",
+            (
+                f"group {group}: the records at {record.applied} do not match the stored "
+                "digest: remove this replica and let its peers rebuild it"
+            ),
             group=group,
         )
     return SnapshotMeta(index=record.applied, term=record.term, config=record.config)
@@ -193,10 +195,10 @@ def wipe_orphans(store: InstantStore, used: set[int]) -> None:
     """Remove the records of every slot that is not used."""
     slot = 0
     while slot <= SLOT_MAX:
-        found = next(iter(store.scan(slot_range(slot)[0], b"\xff\xff")), None)
-        if found is None:
+        first = next(iter(store.scan(slot_range(slot)[0], b"\xff\xff")), None)
+        if first is None:
             return
-        slot = int.from_bytes(found[0][:2], "big")
+        slot = int.from_bytes(first[0][:2], "big")
         if slot not in used:
             wipe(store, slot)
         slot += 1

@@ -14,8 +14,8 @@ Invariants:
   values as of each step, like `MemoryStore`, whatever has been flushed.
 * `digest` is the sum modulo 2^128 of blake2b-128(u32 key length, key, value) over the records of
   a group, so replicas at equal applied index have equal digests and any order of changes agrees.
-* `get` keeps what it read of LMDB, and what a flush wrote, in two ageing generations; they say
-  what LMDB says, and any overlay hides them.
+* Records read from LMDB or written by a flush are cached in two generations. The cache always
+  matches LMDB, and any overlay takes precedence over it.
 * A group's records lie in a *slot*; a snapshot fills a fresh slot, and one transaction points the
   group to it, so a crash leaves the old state or the new one. Slots without a group are wiped.
 
@@ -58,13 +58,15 @@ from cfs.fs.meta.state.transaction import Transaction
 FLUSH_BYTES = 8 << 20
 """An overlay of this size is flushed without waiting for the interval."""
 FULL_BYTES = 64 << 20
-"""Beyond it applying waits for the flush: the disk is slower than the log."""
+"""Overlay size at which applying waits for the flush, as the disk is not keeping up."""
 CLEAN_BYTES = 32 << 20
-"""Records as LMDB holds them that stay in memory, in two generations: a read of LMDB lets go of the
-interpreter's lock, and getting it back took up to 20 us in a profile."""
+"""Size of the two-generation cache of LMDB records.
+
+An LMDB read releases the GIL, and reacquiring it took up to 20 us in a profile.
+"""
 _RECORD_OVERHEAD_BYTES = 128
 RECENT_MAX = 256
-"""Digests kept: 25 KB a group."""
+"""Number of recent digests kept: 25 KB per group."""
 _DIGEST_MASK = (1 << 128) - 1
 
 
@@ -80,7 +82,7 @@ class State:
         self.groups: dict[int, GroupState] = {}
         self._flushing: list[tuple[GroupState, Layer, GroupRecord]] = []
         self.reserved: set[int] = set()
-        """Slots that snapshots on their way here fill."""
+        """Slots that incoming snapshots are filling."""
         self.on_damage: Callable[[Corrupt], None] = lambda _error: None
         self.dirty_bytes = 0
         self.clean_bytes = 0
@@ -97,7 +99,7 @@ class State:
         return self.groups[group]
 
     def free_slot(self) -> int:
-        """Give a slot that no group and no staging has and whose records were wiped."""
+        """Return an empty slot that no group or incoming snapshot uses."""
         used = {g.slot for g in self.groups.values()} | self.reserved
         slot = 0
         while slot in used or next(self.store.scan(*slot_range(slot)), None) is not None:
@@ -106,7 +108,7 @@ class State:
         return slot
 
     def damaged(self, error: Exception) -> Unavailable:
-        """Have the node stop by name, and give what to tell whoever asked: others have it whole."""
+        """Stop the node over damaged state; return an error that sends the caller elsewhere."""
         self.on_damage(_advised(error))
         return Unavailable(f"the state of this metadata node is damaged, it stops: {error}")
 
@@ -114,12 +116,12 @@ class State:
 
     @property
     def wants_flush(self) -> bool:
-        """Tell whether the active overlay is large enough to flush at once."""
+        """Whether the active overlay is large enough to flush immediately."""
         return self.dirty_bytes >= FLUSH_BYTES and not self._flushing
 
     @property
     def full(self) -> bool:
-        """Tell whether applying must wait for the flush in progress."""
+        """Whether applying must wait for the flush in progress."""
         return self.dirty_bytes >= FULL_BYTES
 
     def begin_flush(self) -> bool:
@@ -152,13 +154,13 @@ class State:
         self.age_clean()
 
     def undo_flush(self) -> None:
-        """Take the flushing overlays back: LMDB has nothing of them."""
+        """Merge the flushing overlays back into the active ones after a failed flush."""
         for group, _, _ in self._flushing:
             self.dirty_bytes += group.undo_flush()
         self._flushing = []
 
     def age_clean(self) -> None:
-        """Drop the older half of what is kept of LMDB, when it is more than its bound."""
+        """Drop the older generation of the record cache if the newer one is full."""
         if self.clean_bytes > CLEAN_BYTES // 2:
             self.clean_bytes = 0
             for group in self.groups.values():
@@ -179,13 +181,13 @@ class GroupState:
         self.config = record.config
         """The membership as of `applied`."""
         self.level = record.level
-        """What may be proposed from here on."""
+        """The group's feature level as of `applied`."""
         self._digest = int.from_bytes(record.digest, "little")
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
-        """What LMDB holds."""
+        """The log position of the state in LMDB."""
         self.dirty = False
         self.recent: deque[tuple[int, int]] = deque(maxlen=RECENT_MAX)
-        """The digests at the latest applied indexes: replicas compare where they meet."""
+        """Digests at recent applied indexes, so replicas can compare at a common index."""
         self.tracker: Tracker | None = None
         self._active = Layer()
         self._active_bytes = 0
@@ -197,8 +199,8 @@ class GroupState:
     @property
     def digests(self) -> dict[int, bytes]:
         """Digests by index, of the latest applied ones; `applied` is always among them."""
-        known = {index: digest.to_bytes(16, "little") for index, digest in self.recent}
-        return {self.applied: self.digest, **known}
+        recent = {index: digest.to_bytes(16, "little") for index, digest in self.recent}
+        return {self.applied: self.digest, **recent}
 
     @property
     def digest(self) -> bytes:
@@ -231,7 +233,7 @@ class GroupState:
         return value
 
     def age_clean(self) -> None:
-        """Make the younger half of what is kept of LMDB the older one."""
+        """Rotate the record cache's generations, dropping the older one."""
         self._clean_old, self._clean = self._clean, {}
 
     def scan(
@@ -244,15 +246,15 @@ class GroupState:
         return merged(layers, self._below(start, end, reverse), start, end, reverse=reverse)
 
     def transaction(self) -> Transaction:
-        """Begin a command."""
+        """Start a transaction for one command."""
         return Transaction(self)
 
     def rise(self, level: int) -> None:
-        """Be at this level from the entry on that says so. Raises Newer."""
+        """Raise the group's feature level when its entry is applied. Raises Newer."""
         self.level = max(self.level, levels.follow(level, f"Raft group {self.group}"))
 
     def mark(self, number: int) -> None:
-        """Remember this moment under a number, and what changes from now on."""
+        """Mark a numbered recovery point and track changes from here on."""
         self.tracker = self.tracker or Tracker()
         self.tracker.mark(number)
 
@@ -267,7 +269,7 @@ class GroupState:
             self.config = config
 
     def fold(self, changes: Changes) -> None:
-        """Take a command's changes as a whole, and keep the digest."""
+        """Apply a command's changes atomically and update the digest."""
         delta = 0
         size = 0
         active = self._active
@@ -292,8 +294,8 @@ class GroupState:
         self._state.dirty_bytes += size
 
     def take_over(self, changes: Changes, digest: bytes) -> None:
-        """As `fold`, where another replica has worked the digest out: nothing is read or hashed."""
-        if self.tracker is not None:  # it wants what was there before
+        """Apply changes like `fold`, but adopt another replica's digest without hashing."""
+        if self.tracker is not None:  # the tracker needs the old values
             self.fold(changes)
             return
         self._active.put_all(changes)
@@ -304,11 +306,11 @@ class GroupState:
         self._state.dirty_bytes += size
 
     def record(self) -> GroupRecord:
-        """Give what LMDB should keep now."""
+        """Return the group's current header record."""
         return GroupRecord(self.level, self.slot, self.applied, self.term, self.config, self.digest)
 
     def begin_flush(self) -> Layer:
-        """Swap the overlays."""
+        """Make the active overlay the flushing one, and return it."""
         assert self._flushing is None
         self._flushing, self._active = self._active, Layer()
         self._flushing_bytes, self._active_bytes = self._active_bytes, 0
@@ -316,7 +318,7 @@ class GroupState:
         return self._flushing
 
     def end_flush(self, record: GroupRecord) -> None:
-        """Keep the overlay as what LMDB holds now."""
+        """Move the flushed overlay into the record cache."""
         assert self._flushing is not None
         self._clean.update(self._flushing.values)
         self._state.clean_bytes += self._flushing_bytes
@@ -324,18 +326,18 @@ class GroupState:
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
 
     def undo_flush(self) -> int:
-        """Make both overlays one again; give the bytes that are dirty again."""
+        """Merge both overlays again; return the bytes that are dirty again."""
         assert self._flushing is not None
         for key, value in self._active.values.items():
             self._flushing.put(key, value)
         self._active, self._flushing = self._flushing, None
-        again, self._flushing_bytes = self._flushing_bytes, 0
-        self._active_bytes += again
+        dirty_bytes, self._flushing_bytes = self._flushing_bytes, 0
+        self._active_bytes += dirty_bytes
         self.dirty = True
-        return again
+        return dirty_bytes
 
     def replace(self, record: GroupRecord) -> None:
-        """Be what a snapshot brought, durable already; both overlays are void."""
+        """Switch to a durably installed snapshot, discarding overlays and caches."""
         assert self._flushing is None
         self._active = Layer()
         self._active_bytes = 0
@@ -361,8 +363,8 @@ class GroupState:
 
 def _advised(error: Exception) -> Corrupt:
     return Corrupt(
-        f"the metadata kept here is damaged ({error}), so this node stops and its peers go on: run "
-        "'cfs node rebuild-meta' on its directory, then start it"
+        f"the metadata kept here is damaged ({error}), so this node stops and its peers "
+        "continue: run 'cfs node rebuild-meta' on its directory, then start it"
     )
 
 

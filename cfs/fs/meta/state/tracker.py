@@ -1,11 +1,11 @@
-"""Which records of a group changed between marks: what another site, that follows, does not have.
+"""Tracks which records of a group changed between marks, for incremental site replication.
 
-A mark is an entry of the log, so every replica draws the line in the same place and knows the same
-keys, and whoever leads next can go on. What a key held at the mark is read from LMDB later; until
-that instant is open, the values that go meanwhile are kept here (`before`).
+A mark is a log entry, so every replica places it identically and tracks the same keys, and the next
+leader can continue. Values as of the mark are read from an LMDB view later. Until that view is
+open, overwritten values are kept here (`before`).
 
-Nothing is tracked before the first mark. After too many changes, or a restart, the marks before are
-forgotten: then everything is sent.
+Nothing is tracked before the first mark. After too many changes, or a restart, earlier marks are
+forgotten and a full copy is sent.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ MARKS_MAX = 64
 
 
 class Tracker:
-    """One group's."""
+    """Tracks one group's changed keys between recovery points."""
 
     def __init__(self) -> None:
         self._changed: dict[int, KeysKept] = {}
         """By mark: the keys that changed from there to the next one."""
         self._open: KeysKept | None = None
         self.before: Changes | None = None
-        """What the records held that changed since the latest mark; None: nobody asks."""
+        """Old values of the records changed since the latest mark; None if not needed."""
         self.latest = 0
 
     def mark(self, number: int) -> None:
-        """Draw the line; for a number that had one, where not all shards could, draw it here."""
+        """Set a mark. A number that is retried, because some shard failed, moves to here."""
         if number in self._changed:
             since = self._changed.pop(number)
             if self._changed:
@@ -39,14 +39,14 @@ class Tracker:
         if len(self._changed) >= MARKS_MAX:  # the other site has one of the older ones
             *_, second, newest = self._changed
             self._changed[second].add_all(self._changed.pop(newest))
-        if sum(map(len, self._changed.values())) > KEYS_MAX:  # nobody comes to ask for them
+        if sum(map(len, self._changed.values())) > KEYS_MAX:  # the secondary is not fetching
             self._changed.clear()
         self._open = self._changed[number] = KeysKept()
         self.before = {}
         self.latest = number
 
     def changed(self, key: bytes, old: bytes | None) -> None:
-        """Note a change."""
+        """Record that `key` changed from the value `old`."""
         if self._open is None or key[0] not in SHARED:
             return
         self._open.add(key)
@@ -56,23 +56,23 @@ class Tracker:
             self.forget()
 
     def forget(self) -> None:
-        """Know nothing any more, until the next mark."""
+        """Discard all marks and stop tracking until the next mark."""
         self._changed.clear()
         self._open = self.before = None
         self.latest = 0
 
     def between(self, first: int, last: int) -> KeysKept | None:
-        """Give the keys that changed between two marks; None: that is not known.
+        """Return the keys that changed between two marks, or None if they are unknown.
 
-        Who asks has all before the first, or is given everything: older marks are forgotten.
+        Older marks are dropped: the caller has everything before `first`, or gets a full copy.
         """
         marks = list(self._changed)
-        known = first in marks and last in marks and marks.index(first) <= marks.index(last)
-        oldest = first if known else last
+        tracked = first in marks and last in marks and marks.index(first) <= marks.index(last)
+        oldest = first if tracked else last
         for number in marks[: marks.index(oldest) if oldest in marks else 0]:
             del self._changed[number]
-        if not known:
+        if not tracked:
             return None
         for number in marks[marks.index(first) + 1 : marks.index(last)]:
-            self._changed[first].add_all(self._changed.pop(number))  # nobody came to ask for it
+            self._changed[first].add_all(self._changed.pop(number))  # a mark that was never fetched
         return self._changed[first].copy() if first != last else KeysKept()

@@ -1,4 +1,4 @@
-"""One command's changes of a group's state: it sees them, and they enter as a whole or not."""
+"""Buffers one command's changes to a group's state and applies them atomically."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from cfs.core.kv import Reader
 from cfs.fs.meta.state.overlay import Changes, Layer, merged
 
 _INSERT_MAX = 32
-"""More new keys of a command than this are sorted, not put into their places one by one."""
+"""With more new keys than this, the key list is re-sorted instead of inserted into."""
 
 
 class Base(Reader, Protocol):
@@ -31,7 +31,7 @@ class Transaction:
         self._base = base
         self._changes: Changes = {}
         self._sorted: list[bytes] = []
-        """The keys of the first so many changes."""
+        """The changed keys in sorted order, as of the last scan."""
 
     def get(self, key: bytes) -> bytes | None:
         """See `Reader.get`."""
@@ -74,7 +74,7 @@ class Transaction:
                 yield key, changed
 
     def _inside(self, start: bytes, end: bytes) -> list[bytes]:
-        """Give the keys changed in `[start, end)`, in order; not by looking at all of a batch."""
+        """Return the changed keys in `[start, end)` in order, by binary search."""
         ordered = self._sorted
         new = len(self._changes) - len(ordered)
         if new > _INSERT_MAX:
@@ -86,10 +86,10 @@ class Transaction:
 
     @property
     def changes(self) -> Changes:
-        """What it changes, None for deleted."""
+        """The buffered changes; None marks a deleted key."""
         return self._changes
 
     def commit(self) -> None:
-        """Fold everything into the state."""
+        """Apply the buffered changes to the state."""
         if self._changes:
             self._base.fold(self._changes)

@@ -1,7 +1,7 @@
-"""Operations across shards.
+"""Transactions for operations that span shards.
 
-plan         their steps, shard by shard
-coordinator  drives them, at the leader of the coordinating shard
-participant  a led shard's part in them
-leaders      calls to whichever node leads a group
+plan         splits an operation into steps per shard
+coordinator  runs two-phase commit on the coordinating shard's leader
+participant  a shard leader's side of two-phase commit
+leaders      calls the leader of any group
 """

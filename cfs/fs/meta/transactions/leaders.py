@@ -1,7 +1,7 @@
 """Calls from one meta node to whichever node leads a Raft group, this one included.
 
 Used where the metadata service itself needs another shard: transactions across shards, collection,
-totals. A group led here is called directly, without a connection.
+totals. A local leader is called directly, without a connection.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ class Leaders:
         self._leaders = leaders.Leaders(self.call_node, self._voters, attempt_s=CALL_S)
 
     def serve(self, handlers: Mapping[str, Handler]) -> None:
-        """Call these too without a connection, when this node leads."""
+        """Register more handlers to call directly when this node is the leader."""
         self._handlers |= handlers
 
     async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         """Call the leader of `group` until it answers. Raises as `cfs.net.leaders` does."""
-        self._leaders.known.setdefault(group, self._node)  # which costs least to try
+        self._leaders.known.setdefault(group, self._node)  # the cheapest node to try
         deadline = trio.current_time() + timeout_s
         return await self._leaders.ask(group, method, request, deadline=deadline)
 
     async def command(
         self, group: int, command: commands.Command, *, timeout_s: float
     ) -> results.Result:
-        """Have the leader of `group` apply a command; raise the error of a `Failed` result."""
+        """Apply a command on the leader of `group`; a `Failed` result is raised."""
         request = Internal(group=group, command=commands.encode_command(command))
         reply = await self.call(group, "meta.internal", request, timeout_s=timeout_s)
         assert isinstance(reply, InternalReply)

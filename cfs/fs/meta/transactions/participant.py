@@ -1,9 +1,9 @@
-"""A led shard's part in a transaction across shards: prepare, decide, finish.
+"""A shard leader's side of a cross-shard transaction: prepare, decide, finish.
 
-Between prepare and finish the names and inodes of a part are locked in the state, and the inodes
-stay *pending* in the lease table under session 0, so nobody is granted a lease that the finish
-would break. A prepare never waits for a name latch: two transactions that wait for each other's
-names would wait for ever, so the later one is told to try again.
+Between prepare and finish, a part's directory entries and inodes are locked in the state. The
+inodes also stay *pending* in the lease table under session 0, so no lease is granted that the
+finish would invalidate. A prepare never waits for an entry latch, because two transactions could
+deadlock; the later one must retry.
 """
 
 from __future__ import annotations
@@ -22,78 +22,78 @@ from cfs.fs.meta.shard.led import LedShard
 NOBODY = 0
 
 
-async def prepare(led: LedShard, command: commands.TxnPrepare) -> results.Result:
-    """Recall what conflicts with the steps, then lock them in the log."""
-    if command.txid in led.open_parts:
-        return await _propose(led, command)
+async def prepare(leader: LedShard, command: commands.TxnPrepare) -> results.Result:
+    """Recall conflicting leases, then lock the steps' records in the log."""
+    if command.txid in leader.open_parts:
+        return await _propose(leader, command)
     names = dict.fromkeys((name_key(*name) for name in names_of(command.steps)), True)
-    if not led.latches.try_take(names):
-        return results.failed(PlanAgain("a name is busy; try again"))
+    if not leader.latches.try_take(names):
+        return results.failed(PlanAgain("a directory entry is busy; try again"))
     inos = inos_of(command.steps)
     keys = {ino_key(i): False for i in inos}
     prepared = False
-    led.table.mark_pending(NOBODY, inos)
+    leader.table.mark_pending(NOBODY, inos)
     try:
-        await led.latches.take(keys)
+        await leader.latches.take(keys)
         try:
-            await led.recalls.clear(command.session, inos)
-            result = _waits(led, command) or await _propose(led, command)
+            await leader.recalls.clear(command.session, inos)
+            result = _waits(leader, command) or await _propose(leader, command)
             prepared = isinstance(result, results.Prepared)
             if prepared:
-                led.open_parts[command.txid] = inos
+                leader.open_parts[command.txid] = inos
         finally:
-            led.latches.release(keys)
+            leader.latches.release(keys)
     finally:
-        led.latches.release(names)
+        leader.latches.release(names)
         if not prepared:
-            led.table.clear_pending(NOBODY, inos)
+            leader.table.clear_pending(NOBODY, inos)
     return result
 
 
-async def mark(led: LedShard, command: commands.MarkTree) -> results.Result:
-    """Recall a directory, so that nobody works in it ahead of us, and mark what is in it."""
+async def mark(leader: LedShard, command: commands.MarkTree) -> results.Result:
+    """Recall a directory's leases and delegation, then apply `MarkTree` to its contents."""
     keys = {ino_key(command.ino): False}
-    led.table.mark_pending(NOBODY, (command.ino,))
+    leader.table.mark_pending(NOBODY, (command.ino,))
     try:
-        await led.latches.take(keys)
+        await leader.latches.take(keys)
         try:
-            await led.recalls.clear(NOBODY, (command.ino,))
-            return await _propose(led, command)
+            await leader.recalls.clear(NOBODY, (command.ino,))
+            return await _propose(leader, command)
         finally:
-            led.latches.release(keys)
+            leader.latches.release(keys)
     finally:
-        led.table.clear_pending(NOBODY, (command.ino,))
+        leader.table.clear_pending(NOBODY, (command.ino,))
 
 
-async def decide(led: LedShard, command: commands.TxnDecide) -> results.Result:
-    """Settle a transaction here; a wish to abort waits for a driver that is still at work."""
+async def decide(leader: LedShard, command: commands.TxnDecide) -> results.Result:
+    """Decide a transaction; an abort request first waits for an active coordinator."""
     if not command.commit:
-        driver = led.driving.get(command.txid)
+        driver = leader.driving.get(command.txid)
         if driver is not None:
             await driver.wait()
-        return await _decided(led, command)
+        return await _decided(leader, command)
     inos = inos_of(command.steps)
     keys = {ino_key(i): False for i in inos}
-    led.table.mark_pending(command.session, inos)
+    leader.table.mark_pending(command.session, inos)
     try:
-        await led.latches.take(keys)
+        await leader.latches.take(keys)
         try:
-            await led.recalls.clear(command.session, inos)
-            return _waits(led, command) or await _decided(led, command)
+            await leader.recalls.clear(command.session, inos)
+            return _waits(leader, command) or await _decided(leader, command)
         finally:
-            led.latches.release(keys)
+            leader.latches.release(keys)
     finally:
-        led.table.clear_pending(command.session, inos)
+        leader.table.clear_pending(command.session, inos)
 
 
-def in_doubt(led: LedShard, inos: Iterable[int], but: bytes = b"") -> Locked | None:
-    """Name a transaction, `but` itself, that has yet to show here what it did to some inodes.
+def in_doubt(leader: LedShard, inos: Iterable[int], but: bytes = b"") -> Locked | None:
+    """Return the lock of an unfinished transaction, other than `but`, on any of `inos`.
 
-    For directories that are to go: what was moved out of them is in the state until then, and a
-    replica looks whether they are empty before it looks for transactions.
+    Needed before removing a directory: entries moved out of it stay in the state until that
+    transaction finishes, and a replica checks for emptiness before it checks for locks.
     """
     for ino in inos:
-        lock = led.locked(ino)
+        lock = leader.locked(ino)
         if lock is not None and lock[0] != but:
             message = f"a transaction across shards holds directory {ino}"
             return Locked(message, txid=lock[0], coordinator=lock[1])
@@ -101,53 +101,53 @@ def in_doubt(led: LedShard, inos: Iterable[int], but: bytes = b"") -> Locked | N
 
 
 def _waits(
-    led: LedShard, command: commands.TxnPrepare | commands.TxnDecide
+    leader: LedShard, command: commands.TxnPrepare | commands.TxnDecide
 ) -> results.Failed | None:
     ended = (step.ino for step in command.steps if isinstance(step, commands.Empty))
-    lock = in_doubt(led, ended, command.txid)
+    lock = in_doubt(leader, ended, command.txid)
     return None if lock is None else results.failed(lock)
 
 
-async def _decided(led: LedShard, command: commands.TxnDecide) -> results.Result:
-    result = await _propose(led, command)
-    _closed(led, command.txid)
+async def _decided(leader: LedShard, command: commands.TxnDecide) -> results.Result:
+    result = await _propose(leader, command)
+    _closed(leader, command.txid)
     if isinstance(result, results.Decided):
-        _note_orphans(led, result.attrs)
+        _note_orphans(leader, result.attrs)
     return result
 
 
-async def finish(led: LedShard, command: commands.TxnFinish) -> results.Result:
-    """Apply or drop this shard's part."""
-    result = await _propose(led, command)
-    _closed(led, command.txid)
+async def finish(leader: LedShard, command: commands.TxnFinish) -> results.Result:
+    """Commit or abort this shard's part of a transaction."""
+    result = await _propose(leader, command)
+    _closed(leader, command.txid)
     if isinstance(result, results.Finished):
-        _note_orphans(led, result.attrs)
+        _note_orphans(leader, result.attrs)
     return result
 
 
-def _closed(led: LedShard, txid: bytes) -> None:
-    inos = led.open_parts.pop(txid, None)
+def _closed(leader: LedShard, txid: bytes) -> None:
+    inos = leader.open_parts.pop(txid, None)
     if inos is not None:
-        led.table.clear_pending(NOBODY, inos)
-    event = led.unlocked.pop(txid, None)
+        leader.table.clear_pending(NOBODY, inos)
+    event = leader.unlocked.pop(txid, None)
     if event is not None:
         event.set()
 
 
-def _note_orphans(led: LedShard, attrs: Sequence[Attr | None]) -> None:
+def _note_orphans(leader: LedShard, attrs: Sequence[Attr | None]) -> None:
     for attr in attrs:
         if attr is not None and attr.nlink == 0:
-            led.orphaned(attr.ino, lingers=led.may_linger(attr))
+            leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
 
 
-async def _propose(led: LedShard, command: commands.Command) -> results.Result:
-    _, (result,) = await led.propose(command)
+async def _propose(leader: LedShard, command: commands.Command) -> results.Result:
+    _, (result,) = await leader.propose(command)
     return result  # type: ignore[no-any-return]
 
 
-async def wait_unlocked(led: LedShard, txid: bytes, patience_s: float) -> bool:
-    """Wait until the part of `txid` here is finished; False when patience ran out."""
-    event = led.unlocked.setdefault(txid, trio.Event())
+async def wait_unlocked(leader: LedShard, txid: bytes, patience_s: float) -> bool:
+    """Wait until this shard's part of `txid` is finished; return False on timeout."""
+    event = leader.unlocked.setdefault(txid, trio.Event())
     with trio.move_on_after(patience_s):
         await event.wait()
         return True

@@ -1,9 +1,9 @@
-"""What a namespace operation that spans shards is made of: the steps, shard by shard.
+"""Splits a cross-shard namespace operation into steps per shard.
 
-The coordinator is the shard the client asked: the one of the directory that gains or loses the
-name (of the new directory, for a rename). What the caller may do is decided here, on what is read
-to plan; names, and what a directory passes on to a new one, the shards compare again. `Plan.order`
-says which step's attributes stand where in the client's answer (see `meta.OpResult.attrs`).
+The coordinator is the shard that the client called: that of the directory that gains or loses the
+entry (the new directory, for a rename). Permissions are checked here, against the records read for
+planning. The shards recheck the entries, and the attributes that a new directory inherits.
+`Plan.order` maps steps to the attributes in the client's result (see `meta.OpResult.attrs`).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from cfs.core.meta.renaming import check_replaced
 
 NOREPLACE, EXCHANGE = 1, 2
 DEPTH_MAX = 4096
-"""Ancestors of a directory at most: a path has no more components."""
+"""Maximum number of ancestors of a directory; no path has more components."""
 
 
 class Namespace(Protocol):
-    """Reads anywhere in the tree."""
+    """Read access to the namespace of all shards."""
 
     async def lookup(self, parent: int, name: bytes) -> Entry | None:
-        """Find a name. Raises FsError for a bad parent."""
+        """Look up a directory entry. Raises FsError for an invalid parent."""
         ...
 
     async def attr(self, ino: int) -> Attr:
@@ -42,7 +42,7 @@ class Namespace(Protocol):
 
 @dataclass(slots=True)
 class Plan:
-    """Steps by shard, and where each answer comes from: `(shard, index of the step)`."""
+    """Steps by shard, and the `(shard, step index)` of each attribute in the result."""
 
     steps: dict[int, list[Step]] = field(default_factory=dict)
     order: list[tuple[int, int]] = field(default_factory=list)
@@ -55,10 +55,10 @@ class Plan:
         """Add a step in a shard."""
         steps = self.steps.setdefault(shard, [])
         steps.append(step)
-        place = (shard, len(steps) - 1)
+        position = (shard, len(steps) - 1)
         if answers:
-            self.order.append(place)
-        return place
+            self.order.append(position)
+        return position
 
 
 def home_of_directory(parent: int, name: bytes, shard_count: int, *, spread: bool) -> int:
@@ -96,16 +96,16 @@ async def _plan_mkdir(space: Namespace, op: meta.Create, home: int) -> Plan:
     parent = await space.attr(op.parent)
     access.may_enter(parent, op.caller)
     if op.caller is not None and await space.lookup(op.parent, op.name) is None:
-        access.may_make(parent, op)  # else it exists, which the attachment says
-    made = Plan()
-    made.add_in(home, MakeInode(parent=op.parent, **change.inherit(parent, op)))
-    # the inode's number is known once it is prepared: the driver fills it in
+        access.may_make(parent, op)  # else `Attach` reports that it exists
+    result = Plan()
+    result.add_in(home, MakeInode(parent=op.parent, **change.inherit(parent, op)))
+    # The coordinator fills in the inode number after the prepare.
     attach = Attach(
         parent=op.parent, name=op.name, ino=0, kind=stat.S_IFDIR,
         heritage=change.heritage(parent),
     )  # fmt: skip
-    made.add(op.parent, attach)
-    return made
+    result.add(op.parent, attach)
+    return result
 
 
 async def _check_removal(space: Namespace, op: meta.Unlink | meta.Rmdir, ino: int) -> None:
@@ -113,30 +113,30 @@ async def _check_removal(space: Namespace, op: meta.Unlink | meta.Rmdir, ino: in
         access.may_remove(await space.attr(op.parent), await space.attr(ino), op.caller)
 
 
-async def _check_move(space: Namespace, op: meta.Rename, moved: int, there: int) -> None:
+async def _check_move(space: Namespace, op: meta.Rename, moved: int, replaced: int) -> None:
     if op.caller is not None:
         access.may_rename(
             op.caller, await space.attr(op.parent), await space.attr(op.new_parent),
-            await space.attr(moved), await space.attr(there) if there else None,
+            await space.attr(moved), await space.attr(replaced) if replaced else None,
             crosses=op.parent != op.new_parent, exchange=bool(op.flags & EXCHANGE),
         )  # fmt: skip
 
 
 async def _trees(space: Namespace, op: meta.Rename, moved: int) -> tuple[int, int]:
-    """Give the quota trees of both directories (-1: any) and of what moves. Raises EXDEV."""
+    """Return the quota trees of a rename's destination and inode (-1: any). Raises EXDEV."""
     if op.parent == op.new_parent:
         return -1, -1
     old, new = await space.attr(op.parent), await space.attr(op.new_parent)
-    there = await space.attr(moved)
-    quota.check_move(there, moved, old, new)
-    return new.project, there.project
+    attr = await space.attr(moved)
+    quota.check_move(attr, moved, old, new)
+    return new.project, attr.project
 
 
 def _adjust(op: meta.Link | meta.Unlink | meta.Rename, **fields: Any) -> Adjust:
     return Adjust(**fields, keeps_versions=op.keeps_versions)
 
 
-async def _found(space: Namespace, parent: int, name: bytes) -> Entry:
+async def _require_entry(space: Namespace, parent: int, name: bytes) -> Entry:
     entry = await space.lookup(parent, name)
     if entry is None:
         raise FsError(errno.ENOENT)
@@ -144,28 +144,28 @@ async def _found(space: Namespace, parent: int, name: bytes) -> Entry:
 
 
 async def _plan_unlink(space: Namespace, op: meta.Unlink) -> Plan:
-    entry = await _found(space, op.parent, op.name)
+    entry = await _require_entry(space, op.parent, op.name)
     if entry.kind == stat.S_IFDIR:
         raise FsError(errno.EISDIR)
     check_same(entry.ino, op.ino, op.name)
     await _check_removal(space, op, entry.ino)
-    made = Plan()
+    result = Plan()
     lost = (op.parent, op.name)
-    made.add(entry.ino, _adjust(op, ino=entry.ino, nlink_delta=-1, thrown_from=lost))
-    made.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
-    return made
+    result.add(entry.ino, _adjust(op, ino=entry.ino, nlink_delta=-1, thrown_from=lost))
+    result.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
+    return result
 
 
 async def _plan_rmdir(space: Namespace, op: meta.Rmdir) -> Plan:
-    entry = await _found(space, op.parent, op.name)
+    entry = await _require_entry(space, op.parent, op.name)
     if entry.kind != stat.S_IFDIR:
         raise FsError(errno.ENOTDIR)
     check_same(entry.ino, op.ino, op.name)
     await _check_removal(space, op, entry.ino)
-    made = Plan()
-    made.add(entry.ino, Empty(ino=entry.ino, thrown_from=(op.parent, op.name)))
-    made.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
-    return made
+    result = Plan()
+    result.add(entry.ino, Empty(ino=entry.ino, thrown_from=(op.parent, op.name)))
+    result.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
+    return result
 
 
 async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
@@ -179,15 +179,15 @@ async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
     if attr.project != parent.project:
         raise quota.crossing(op.ino)
     kind, tree = stat.S_IFMT(attr.mode), attr.project
-    made = Plan()
-    made.add(op.ino, _adjust(op, ino=op.ino, nlink_delta=1, project=tree))
+    result = Plan()
+    result.add(op.ino, _adjust(op, ino=op.ino, nlink_delta=1, project=tree))
     attach = Attach(parent=op.parent, name=op.name, ino=op.ino, kind=kind, project=tree)
-    made.add(op.parent, attach)
-    return made
+    result.add(op.parent, attach)
+    return result
 
 
 async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
-    source = await _found(space, op.parent, op.name)
+    source = await _require_entry(space, op.parent, op.name)
     target = await space.lookup(op.new_parent, op.new_name)
     check_same(source.ino, op.ino, op.name)
     check_replaced(op, target.ino if target else 0)
@@ -198,88 +198,88 @@ async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
         chain = await ancestry(space, op.new_parent, source.ino)
     else:
         chain = []
-    made = Plan()
+    result = Plan()
     if target is not None and target.ino == source.ino:
-        return made  # two names of one inode: rename(2) does nothing
+        return result  # two names of one inode: rename(2) does nothing
     if target is not None and (target.kind == stat.S_IFDIR) != moves_directory:
         raise FsError(errno.EISDIR if target.kind == stat.S_IFDIR else errno.ENOTDIR)
     await _check_move(space, op, source.ino, target.ino if target else 0)
-    place, tree = await _trees(space, op, source.ino)
+    project, tree = await _trees(space, op, source.ino)
     parent = op.new_parent if moves_directory and op.parent != op.new_parent else None
-    made.add(source.ino, _adjust(op, ino=source.ino, parent=parent, project=tree))
-    made.add(op.parent, Detach(parent=op.parent, name=op.name, ino=source.ino, project=place))
+    result.add(source.ino, _adjust(op, ino=source.ino, parent=parent, project=tree))
+    result.add(op.parent, Detach(parent=op.parent, name=op.name, ino=source.ino, project=project))
     attach = Attach(
         parent=op.new_parent,
         name=op.new_name,
         ino=source.ino,
         kind=source.kind,
         replaces=target.ino if target else 0,
-        project=place,
+        project=project,
     )
-    made.add(op.new_parent, attach)
+    result.add(op.new_parent, attach)
     if target is not None:
         gone = (
             Empty(ino=target.ino)
             if target.kind == stat.S_IFDIR
             else _adjust(op, ino=target.ino, nlink_delta=-1)
         )
-        made.add(target.ino, gone)
+        result.add(target.ino, gone)
     for ino, above in chain:
-        made.add(ino, Stay(ino=ino, parent=above), answers=False)
-    return made
+        result.add(ino, Stay(ino=ino, parent=above), answers=False)
+    return result
 
 
 async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
-    one = await _found(space, op.parent, op.name)
-    other = await _found(space, op.new_parent, op.new_name)
-    check_same(one.ino, op.ino, op.name)
-    check_replaced(op, other.ino)
-    made = Plan()
-    if one.ino == other.ino:
-        return made
-    await _check_move(space, op, one.ino, other.ino)
+    source = await _require_entry(space, op.parent, op.name)
+    target = await _require_entry(space, op.new_parent, op.new_name)
+    check_same(source.ino, op.ino, op.name)
+    check_replaced(op, target.ino)
+    result = Plan()
+    if source.ino == target.ino:
+        return result
+    await _check_move(space, op, source.ino, target.ino)
     apart = op.parent != op.new_parent
-    project, tree_of_one = await _trees(space, op, one.ino)
-    _, tree_of_other = await _trees(space, op, other.ino)
-    trees = {one.ino: tree_of_one, other.ino: tree_of_other}
+    project, tree_of_one = await _trees(space, op, source.ino)
+    _, tree_of_other = await _trees(space, op, target.ino)
+    trees = {source.ino: tree_of_one, target.ino: tree_of_other}
     chain: dict[int, int] = {}
-    for entry, place in ((one, op.new_parent), (other, op.parent)):
+    for entry, new_parent in ((source, op.new_parent), (target, op.parent)):
         if apart and entry.kind == stat.S_IFDIR:
-            chain.update(await ancestry(space, place, entry.ino))
-    for entry, place in ((one, op.new_parent), (other, op.parent)):
-        parent = place if apart and entry.kind == stat.S_IFDIR else None
-        made.add(entry.ino, _adjust(op, ino=entry.ino, parent=parent, project=trees[entry.ino]))
-    for parent, name, comes, goes in (
-        (op.parent, op.name, other, one),
-        (op.new_parent, op.new_name, one, other),
+            chain.update(await ancestry(space, new_parent, entry.ino))
+    for entry, new_parent in ((source, op.new_parent), (target, op.parent)):
+        parent = new_parent if apart and entry.kind == stat.S_IFDIR else None
+        result.add(entry.ino, _adjust(op, ino=entry.ino, parent=parent, project=trees[entry.ino]))
+    for parent, name, incoming, outgoing in (
+        (op.parent, op.name, target, source),
+        (op.new_parent, op.new_name, source, target),
     ):
         attach = Attach(
             parent=parent,
             name=name,
-            ino=comes.ino,
-            kind=comes.kind,
-            replaces=goes.ino,
+            ino=incoming.ino,
+            kind=incoming.kind,
+            replaces=outgoing.ino,
             exchange=True,
             project=project,
         )
-        made.add(parent, attach)
-    made.order = [made.order[0], made.order[2], made.order[3], made.order[1]]
+        result.add(parent, attach)
+    result.order = [result.order[0], result.order[2], result.order[3], result.order[1]]
     for ino, above in chain.items():
-        made.add(ino, Stay(ino=ino, parent=above), answers=False)
-    return made
+        result.add(ino, Stay(ino=ino, parent=above), answers=False)
+    return result
 
 
 async def ancestry(space: Namespace, directory: int, moved: int) -> list[tuple[int, int]]:
-    """List `(ino, parent)` from `directory` up to the root. EINVAL when `moved` is among them.
+    """List `(ino, parent)` from `directory` up to the root. EINVAL if `moved` is among them.
 
-    ENOENT where one was removed: what it says of its parent is where it was.
+    Raises ENOENT for a removed ancestor, whose parent field is stale.
     """
     chain: list[tuple[int, int]] = []
     while directory != ROOT_INO:
         if directory == moved:
             raise FsError(errno.EINVAL, "a directory cannot move into itself")
         if len(chain) >= DEPTH_MAX:
-            raise FsError(errno.ELOOP, "the directory lies too deep")
+            raise FsError(errno.ELOOP, "the directory is nested too deeply")
         attr = await space.attr(directory)
         if not attr.nlink:
             raise FsError(errno.ENOENT, f"directory {directory} was removed")

@@ -1,11 +1,11 @@
-"""A small file is whole, whoever else writes it at the same time."""
+"""Tests that small files are replaced atomically despite concurrent writers."""
 
 import os
 
 from cfs.fs.disk.whole import write_whole
 
 
-def test_processes_that_write_a_file_at_the_same_time_do_not_meet(tmp_path, monkeypatch):
+def test_concurrent_writers_do_not_interfere(tmp_path, monkeypatch):
     path, process = tmp_path / "map", [1]
 
     def sync(_descriptor):

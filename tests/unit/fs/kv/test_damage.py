@@ -1,4 +1,4 @@
-"""What happens to a store whose file was damaged below it."""
+"""Tests how the LMDB store detects and reports a damaged file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from cfs.fs.kv.pages import cut_of, miscount_of
 
 
 @pytest.mark.parametrize("scanned", [False, True])
-def test_a_store_that_met_damage_is_looked_through_at_the_next_start(
+def test_a_store_that_hit_damage_is_checked_at_the_next_start(
     tmp_path: Path, *, scanned: bool
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -28,17 +28,17 @@ def test_a_store_that_met_damage_is_looked_through_at_the_next_start(
     store = LmdbStore(tmp_path)
     with pytest.raises(Corrupt):
         list(store.scan(b"", b"z")) if scanned else store.get(b"key")
-    store.close()  # in order: that the file is damaged must not be forgotten with it
+    store.close()  # a clean close must not forget the damage
     with pytest.raises(Corrupt, match="rebuild it"):
         LmdbStore(tmp_path)
 
 
 SHORT_SEEDS = (3, 72)
-"""Whose files end before the last page that their meta page names."""
+"""Seeds that produce a file that ends before the last page in its meta page."""
 
 
 def change_at_random(path: Path, chance: random.Random) -> int:
-    """Write and delete; after each commit the file must be whole. Give how often it was short."""
+    """Make random commits, checking the file after each; return how often it was short."""
     file, short = path / "data.mdb", 0
     span, size = chance.choice((300, 3000)), chance.choice((20, 500, 6000))
     with lmdb.open(str(path), map_size=1 << 28, sync=False, readahead=False) as env:
@@ -55,7 +55,7 @@ def change_at_random(path: Path, chance: random.Random) -> int:
     return short
 
 
-def test_a_healthy_file_that_ends_early_is_told_from_a_cut_one(tmp_path: Path) -> None:
+def test_a_valid_short_file_is_distinguished_from_a_truncated_one(tmp_path: Path) -> None:
     short = 0
     for seed in SHORT_SEEDS:
         (tmp_path / str(seed)).mkdir()
@@ -66,12 +66,12 @@ def test_a_healthy_file_that_ends_early_is_told_from_a_cut_one(tmp_path: Path) -
     store.close()
     file = tmp_path / "store" / "data.mdb"
     os.truncate(file, file.stat().st_size // 2)
-    with pytest.raises(Corrupt, match="cut"):
+    with pytest.raises(Corrupt, match="it is truncated"):
         LmdbStore(tmp_path / "store")
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-def test_a_large_store_is_used_while_it_is_examined(
+def test_a_large_store_is_usable_during_its_integrity_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, damaged: bool
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -94,7 +94,7 @@ def test_a_large_store_is_used_while_it_is_examined(
     assert (tmp_path / "in-use").exists() == damaged
 
 
-def test_an_examination_goes_on_where_the_last_one_ended(
+def test_an_integrity_check_resumes_from_saved_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = LmdbStore(tmp_path)
@@ -122,7 +122,7 @@ def test_an_examination_goes_on_where_the_last_one_ended(
     assert seen == again
 
 
-def test_an_examination_that_was_killed_found_nothing(tmp_path: Path) -> None:
+def test_a_killed_integrity_check_has_no_result(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path)
     store.write([(b"key", b"value")], sync=True)
     store.close()
@@ -132,7 +132,9 @@ def test_an_examination_that_was_killed_found_nothing(tmp_path: Path) -> None:
     assert examine.examine(tmp_path) == ""
 
 
-def test_an_error_of_the_disk_is_no_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_io_error_is_not_reported_as_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = LmdbStore(tmp_path)
 
     def fail(_batch: object) -> None:

@@ -47,21 +47,21 @@ def run_virtually(main: Callable[[], Any], monkeypatch: Any) -> None:
 
 
 async def until(condition: Callable[[], bool], seconds: float = 8) -> None:
-    """Look again every few milliseconds; fails after `seconds`."""
+    """Poll until `condition()` is true; fail after `seconds`."""
     with trio.fail_after(seconds):
-        while not condition():  # noqa: ASYNC110 - what is looked at has no event
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.005)
 
 
 class TrioThreads:
-    """`Threads` over trio's."""
+    """`Threads` implemented with `trio.to_thread`."""
 
     async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
         return await trio.to_thread.run_sync(function, *args)
 
 
 class Counter:
-    """`key=value` puts, `-key` deletes, `?` counts; the result is how many keys there are."""
+    """A test state machine: `key=value` puts, `-key` deletes, `?=` counts the keys."""
 
     def apply(self, kv: Writer, index: int, command: bytes) -> Any:
         if command == b"boom":
@@ -105,7 +105,7 @@ class Node:
         try:
             with self.scope:
                 await host.run(task_status=task_status)
-        except Exception as error:  # noqa: BLE001 - what ended the host is what tests ask
+        except Exception as error:  # noqa: BLE001 - tests inspect the failure
             self.failure = error
         finally:
             self.host = None
@@ -137,7 +137,7 @@ class Node:
 
 
 class Cluster:
-    """Nodes 1..count."""
+    """A test cluster of the nodes 1 to `count`."""
 
     def __init__(
         self, path: Path, *, count: int = 3, seed: int = 1, disk: Any = None,
@@ -167,7 +167,7 @@ class Cluster:
         return [h.groups[group] for h in hosts if group in h.groups]
 
     async def leader(self, group: int = 1) -> Group:
-        """Wait for one that is ready."""
+        """Wait for a ready leader and return it."""
         with trio.fail_after(8):
             while True:
                 for replica in self.live(group):
@@ -176,7 +176,7 @@ class Cluster:
                 await trio.sleep(0.01)
 
     async def propose(self, command: bytes, group: int = 1) -> tuple[int, Any]:
-        """Propose at whoever leads, again until it took effect (commands here repeat safely)."""
+        """Propose a command on the current leader, retrying until it is applied."""
         with trio.fail_after(8):
             while True:
                 with contextlib.suppress(CfsError):

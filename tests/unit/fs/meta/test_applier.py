@@ -1,4 +1,4 @@
-"""Replicas that take over what their leader made of an entry, and those that cannot."""
+"""Tests when followers adopt the leader's outcome and when they execute an entry."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ENTRIES = 8 * OWN_EVERY
 
 
 class Counted(Counter):
-    """Notes which entries it had to work out."""
+    """A state machine that records which entries it executed."""
 
     def __init__(self, group: Group) -> None:
         self.ran: list[int] = []
@@ -37,7 +37,7 @@ class Counted(Counter):
         return super().apply(kv, index, command)
 
 
-def test_followers_work_out_a_few_entries_only(tmp_path: Path) -> None:
+def test_followers_execute_only_a_few_entries(tmp_path: Path) -> None:
     async def main() -> None:
         async with running(tmp_path) as (cluster, _):
             leader = await cluster.leader()
@@ -50,7 +50,7 @@ def test_followers_work_out_a_few_entries_only(tmp_path: Path) -> None:
             for machine in machines.values():
                 own = [index for index in machine.ran if not index % OWN_EVERY]
                 assert len(own) in {ENTRIES // OWN_EVERY, ENTRIES // OWN_EVERY + 1}
-                assert len(machine.ran) < ENTRIES // 4  # the first ones came before a leader's word
+                assert len(machine.ran) < ENTRIES // 4  # the first ones may lack an outcome
 
     trio.run(main)
 
@@ -62,21 +62,23 @@ def test_an_outcome_counts_for_its_entry_and_state_only(tmp_path: Path) -> None:
             machine = Counted(group)
             state, applier = group.state, group.applier
 
-            def commit(told: Outcome) -> bytes | None:
-                applier.expect(told)
+            def commit(outcome: Outcome) -> bytes | None:
+                applier.expect(outcome)
                 entry = Entry(state.applied + 1, group.term, EntryKind.COMMAND, b"a=worked out")
                 applier.apply([entry], ())
                 return state.get(b"a")
 
-            def told(**other: Any) -> Outcome:
-                says = {"term": group.term, "before": state.digest, **other}
-                return Outcome(1, state.applied + 1, says["term"], says["before"], {b"a": b"taken"})
+            def outcome(**other: Any) -> Outcome:
+                fields = {"term": group.term, "before": state.digest, **other}
+                return Outcome(
+                    1, state.applied + 1, fields["term"], fields["before"], {b"a": b"taken"}
+                )
 
-            assert commit(told()) == b"taken"
-            assert commit(told(term=group.term + 1)) == b"worked out"
-            assert commit(told(before=bytes(16))) == b"worked out"
+            assert commit(outcome()) == b"taken"
+            assert commit(outcome(term=group.term + 1)) == b"worked out"
+            assert commit(outcome(before=bytes(16))) == b"worked out"
             assert len(machine.ran) == 2
-            assert commit(told()) == b"taken"
+            assert commit(outcome()) == b"taken"
             for index in range(3 * EXPECTED_MAX):
                 applier.expect(Outcome(1, index, 1, b"", {}))
             assert len(applier._expected) == EXPECTED_MAX
@@ -109,7 +111,7 @@ def test_garbage_is_refused() -> None:
         decode_outcome(b"\x00")
 
 
-def test_commands_that_carry_the_bytes_of_files_are_worked_out_by_all(tmp_path: Path) -> None:
+def test_large_commands_are_executed_by_every_replica(tmp_path: Path) -> None:
     async def main() -> None:
         async with running(tmp_path) as (cluster, _):
             leader = await cluster.leader()

@@ -37,7 +37,7 @@ def test_one_read_gives_consecutive_batches_up_to_a_size():
     assert all(term == (entries[0].index - 1) // 7 for term, entries in batches)
 
 
-def test_it_has_no_name_and_discarding_frees_the_disk(tmp_path):
+def test_the_file_is_unnamed_and_discarding_frees_space(tmp_path):
     directory = RealDirectory(tmp_path)
     backlog = filled(directory)
     assert directory.names() == []
@@ -49,7 +49,7 @@ def test_it_has_no_name_and_discarding_frees_the_disk(tmp_path):
     directory.close()
 
 
-def test_damage_is_not_sent_on():
+def test_a_corrupt_batch_is_detected():
     backlog = filled(MemoryDirectory())
     backlog._file._content.now[5000] ^= 1
     with pytest.raises(Corrupt):

@@ -21,7 +21,7 @@ from tests.unit.fs.meta.test_host import same_digests
 VALUE_BYTES = 8 << 10
 WRITE_S = 0.05
 SNAPSHOT_S = 5.0
-"""Twelve times the log in memory is written meanwhile."""
+"""Snapshot duration, during which twelve times the in-memory log is written."""
 
 
 class Scene:
@@ -98,9 +98,7 @@ def test_one_snapshot_suffices_and_memory_stays_bounded(play, answer_lost):
 
 
 @pytest.mark.parametrize("throttled", [True, False])
-def test_clients_are_slowed_down_for_a_replica_that_is_slower_than_they(
-    play, monkeypatch, throttled
-):
+def test_clients_are_throttled_for_a_slow_replica(play, monkeypatch, throttled):
     monkeypatch.setattr(catch_up, "WRITE_BYTES_PER_S_MIN", 1 << 10)
     monkeypatch.setattr(catch_up, "DELAY_S_MAX", 2.0 if throttled else 0.0)
 
@@ -109,7 +107,7 @@ def test_clients_are_slowed_down_for_a_replica_that_is_slower_than_they(
 
         class SlowDisk:
             async def run(self, _function):
-                entries = (r.body for r in writer._late.records if r.kind is Kind.ENTRIES)
+                entries = (r.body for r in writer._inline_batch.records if r.kind is Kind.ENTRIES)
                 await trio.sleep(1.25 * WRITE_S * sum(map(len, entries)))
 
         writer._inline = SlowDisk()
@@ -122,7 +120,7 @@ def test_clients_are_slowed_down_for_a_replica_that_is_slower_than_they(
         await trio.sleep(1)
         before = scene.leader.commit
         await trio.sleep(5)
-        assert scene.leader.commit - before > 4.5 / WRITE_S, "a slow replica delays nobody later"
+        assert scene.leader.commit - before > 4.5 / WRITE_S, "throttling ends after catch-up"
 
     play(story)
 
@@ -202,7 +200,7 @@ def test_a_follower_that_cannot_flush_bounds_its_log_and_catches_up_later(play, 
     monkeypatch.setattr(state, "FULL_BYTES", 256 << 10)
 
     def no_space():
-        raise NoSpace("no room")
+        raise NoSpace("no free space")
 
     async def story(scene):
         scene.cluster.cut.clear()

@@ -1,4 +1,4 @@
-"""Freezing shards: what clients hold back comes in, nothing passes, and it ends by itself."""
+"""Tests shard freezes: buffered writes commit, mutations block, and freezes time out."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from cfs.fs.meta.shard.freezer import FREEZE_S_MAX
 from tests.unit.fs.meta.test_service import SHARDS, create, run
 
 
-async def stage(world, peer, epoch, what):
+async def stage(world, peer, epoch, phase):
     async with trio.open_nursery() as nursery:
         for shard in range(SHARDS):
-            part = TakePart(shard=shard, epoch=epoch, stage=what)
+            part = TakePart(shard=shard, epoch=epoch, stage=phase)
             nursery.start_soon(world.ask, peer, "meta.snapshot", part)
 
 
-def test_nothing_passes_while_shards_are_frozen_and_all_passes_after():
+def test_mutations_wait_while_shards_are_frozen():
     async def test(world, a, b):
         await world.mutate(a, 1, 0, create(1, b"before"))
         await stage(world, b, 1, Stage.FREEZE)
@@ -47,28 +47,28 @@ def test_nothing_passes_while_shards_are_frozen_and_all_passes_after():
     run(test)
 
 
-def test_what_a_writer_holds_back_is_committed_before_a_shard_stops():
+def test_buffered_writes_are_committed_before_a_shard_stops():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=meta.Lease.WRITE))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=meta.Lease.WRITE))
 
         async def give_back(request):
-            assert [h.ino for h in request.leases] == [made.ino]
+            assert [h.ino for h in request.leases] == [created.ino]
             await trio.sleep(2)
             hole = meta.Extent(offset=0, length=7)
-            await world.mutate(a, 1, 0, meta.Commit(ino=made.ino, extents=(hole,)))
-            await world.mutate(a, 1, 0, meta.Release(inos=(made.ino,)))
+            await world.mutate(a, 1, 0, meta.Commit(ino=created.ino, extents=(hole,)))
+            await world.mutate(a, 1, 0, meta.Release(inos=(created.ino,)))
 
         a.on_recall = give_back
         with trio.move_on_after(5):
             await stage(world, b, 1, Stage.FREEZE)
         await stage(world, b, 1, Stage.MARK)
         await stage(world, b, 1, Stage.THAW)
-        assert read.attr(history.past(world.groups[1].state, 1), made.ino).size == 7
+        assert read.attr(history.past(world.groups[1].state, 1), created.ino).size == 7
 
     run(test)
 
 
-def test_a_freeze_ends_by_itself_and_a_mark_is_refused_then():
+def test_a_freeze_times_out_and_a_later_mark_is_refused():
     async def test(world, a, b):
         await stage(world, b, 1, Stage.FREEZE)
         started = trio.current_time()
@@ -82,7 +82,7 @@ def test_a_freeze_ends_by_itself_and_a_mark_is_refused_then():
 
 def test_a_writer_that_does_not_commit_makes_the_freeze_fail_and_keeps_its_lease():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=meta.Lease.WRITE))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=meta.Lease.WRITE))
 
         async def never(_request):
             await trio.sleep_forever()
@@ -98,13 +98,13 @@ def test_a_writer_that_does_not_commit_makes_the_freeze_fail_and_keeps_its_lease
             with pytest.raises(Refused):
                 await world.ask(b, "meta.snapshot", TakePart(shard=0, epoch=1, stage=Stage.FREEZE))
             nursery.cancel_scope.cancel()
-        assert read.write_lease(world.groups[1].state, made.ino) == 1
+        assert read.write_lease(world.groups[1].state, created.ino) == 1
         assert read.session(world.groups[1].state, 1).open
 
     run(test)
 
 
-def test_a_newer_snapshot_takes_the_place_of_one_that_was_given_up():
+def test_a_newer_snapshot_replaces_an_abandoned_one():
     async def test(world, _a, b):
         await stage(world, b, 1, Stage.FREEZE)
         await stage(world, b, 2, Stage.FREEZE)

@@ -110,7 +110,7 @@ async def test_reads_under_a_lease_do_not_wait(tmp_path: Path) -> None:
 
 
 @story
-async def test_a_cut_leader_stops_serving_and_another_takes_over(tmp_path: Path) -> None:
+async def test_a_partitioned_leader_stops_serving_and_another_takes_over(tmp_path: Path) -> None:
     async with running(tmp_path) as (cluster, _):
         old = await cluster.leader()
         await old.propose(b"a=1")
@@ -131,7 +131,7 @@ async def test_a_cut_leader_stops_serving_and_another_takes_over(tmp_path: Path)
 
 
 @story
-async def test_watchers_hear_of_a_ready_leader(tmp_path: Path) -> None:
+async def test_watchers_are_notified_of_a_ready_leader(tmp_path: Path) -> None:
     async with running(tmp_path) as (cluster, _):
         heard: list[tuple[int, str, bool]] = []
         for node in cluster.nodes:
@@ -168,7 +168,7 @@ async def test_every_node_restarts_from_its_disk(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @story
-async def test_a_leader_with_a_full_disk_hands_over_and_goes_on_when_there_is_room(
+async def test_a_leader_with_a_full_disk_hands_over_and_resumes_when_space_is_freed(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as (cluster, _):
@@ -215,7 +215,9 @@ async def test_an_unclean_end_replays_the_log_over_the_state(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @story
-async def test_torn_tails_of_all_wait_for_everyone_and_lose_nothing(tmp_path: Path) -> None:
+async def test_with_all_tails_torn_an_election_needs_all_voters_and_loses_nothing(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as (cluster, nursery):
         await cluster.propose(b"a=1")
         await cluster.settled()
@@ -265,7 +267,7 @@ async def test_a_torn_tail_keeps_a_replica_doubtful_until_it_caught_up(tmp_path:
 
 
 @story
-async def test_a_lonely_voter_goes_on_after_a_torn_tail(tmp_path: Path) -> None:
+async def test_a_single_voter_continues_after_a_torn_tail(tmp_path: Path) -> None:
     async with running(tmp_path, count=1) as (cluster, nursery):
         await cluster.propose(b"a=1")
         node = cluster.nodes[1]
@@ -329,18 +331,18 @@ async def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
 
 
 @story
-async def test_damage_is_told_though_its_finder_ends_the_node_first(tmp_path: Path) -> None:
+async def test_damage_is_reported_even_if_the_node_is_cancelled_first(tmp_path: Path) -> None:
     async with running(tmp_path, count=1) as (cluster, _):
         leader, node = await cluster.leader(), cluster.nodes[1]
-        told = leader._host.state.damaged(Corrupt("a value fails its checksum"))
+        error = leader._host.state.damaged(Corrupt("a value fails its checksum"))
         node.scope.cancel()
         await node.ended.wait()
         assert node.failure is not None
-        assert "rebuild-meta" in str(cause_of(ExceptionGroup("", [told, node.failure])))
+        assert "rebuild-meta" in str(cause_of(ExceptionGroup("", [error, node.failure])))
 
 
 @story
-async def test_a_state_machine_that_raises_stops_the_node_and_leaves_no_half(
+async def test_a_state_machine_error_stops_the_node_without_partial_changes(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path, count=1) as (cluster, _):
@@ -371,7 +373,7 @@ async def test_cancelled_proposals_leave_nothing_behind(tmp_path: Path) -> None:
 @pytest.mark.slow
 @story
 async def test_acknowledged_proposals_survive_power_loss_of_all_nodes(tmp_path: Path) -> None:
-    """Kill all nodes in the middle of traffic, again and again; what was answered is there."""
+    """Acknowledged writes survive repeatedly killing all nodes under load."""
     async with running(tmp_path) as (cluster, nursery):
         acknowledged: dict[bytes, int] = {}
         for life in range(4):
@@ -445,7 +447,7 @@ async def test_a_crash_between_installing_and_the_logs_restart(tmp_path: Path) -
 
 
 def cluster_last(node: Node) -> int:
-    """Give the last index in a stopped node's log."""
+    """Return the last index in a stopped node's log."""
     replayed = Wal(node.directory).replayed[1]
     return replayed.snapshot.index + len(replayed.entries)
 
@@ -493,11 +495,11 @@ async def test_followers_acknowledge_only_what_their_disk_holds(tmp_path: Path) 
 
 @story
 async def test_a_node_that_is_stopped_while_it_removes_a_replica_ends(tmp_path: Path) -> None:
-    """Whoever waits for a record that is behind the batch in flight is told that the log ended."""
+    """A task waiting for a record behind the batch in flight fails when the log stops."""
     async with running(tmp_path) as (cluster, nursery):
         await cluster.settled()
         node = cluster.nodes[1]
-        entered, go_on = _hold_back(node)
+        entered, resume = _hold_back(node)
         host = node.host
         assert host is not None
 
@@ -510,23 +512,23 @@ async def test_a_node_that_is_stopped_while_it_removes_a_replica_ends(tmp_path: 
             await until(entered.is_set)
             nursery.start_soon(remove)
             await trio.testing.wait_all_tasks_blocked()
-            threading.Timer(0.05, go_on.set).start()
+            threading.Timer(0.05, resume.set).start()
             await node.stop()
             clients.cancel_scope.cancel()
 
 
 def _hold_back(node: Node) -> tuple[threading.Event, threading.Event]:
-    """Make the next batch of a node wait: (it began, let it go on)."""
+    """Block a node's next log batch; return the events (started, resume)."""
     assert node.host is not None
     log = node.host.log
     commit = log.commit
-    entered, go_on = threading.Event(), threading.Event()
+    entered, resume = threading.Event(), threading.Event()
 
     def slow(prepared: Prepared) -> None:
         if any(record.kind is Kind.ENTRIES for record in prepared.records):
             entered.set()
-            go_on.wait(5)
+            resume.wait(5)
         commit(prepared)
 
     log.commit = slow  # type: ignore[method-assign]
-    return entered, go_on
+    return entered, resume

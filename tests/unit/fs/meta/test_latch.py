@@ -11,7 +11,7 @@ def run(main):
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_exclusive_keeps_out_and_shared_goes_together():
+def test_exclusive_latches_exclude_and_shared_latches_coexist():
     async def main():
         latches, key = Latches(), ino_key(7)
         assert latches.try_take({key: False})
@@ -64,7 +64,7 @@ def test_a_cancelled_waiter_holds_nothing():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_nobody_waits_for_ever_and_nobody_shares_what_is_exclusive(seed):
+def test_random_workers_neither_deadlock_nor_share_an_exclusive_latch(seed):
     chance = random.Random(seed)
     held: dict[object, list[bool]] = {}
 

@@ -1,4 +1,4 @@
-"""Circles of locks through several shards, and what does not make one."""
+"""Tests deadlock detection for file locks across shards."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
 def edge(owner: int, *holders: int) -> LockEdge:
-    """An owner of session 1, its wait named like it."""
+    """Return a wait-for edge in session 1 whose ticket equals its owner."""
     return LockEdge(session=1, owner=owner, ticket=owner, holders=tuple((1, h) for h in holders))
 
 
@@ -28,46 +28,46 @@ async def renew(world: World, a: Peer, b: Peer) -> None:
         await trio.sleep(1)
 
 
-def test_a_circle_counts_when_all_of_it_was_there_at_one_moment() -> None:
+def test_a_cycle_counts_when_all_its_edges_existed_at_the_same_time() -> None:
     async def main() -> None:
-        circles = Circles()
+        detector = Circles()
 
-        def say(shard: int, *edges: LockEdge) -> tuple[tuple[int, int], ...]:
-            return circles.report(LockGraph(shard=shard, edges=edges)).victims
+        def report(shard: int, *edges: LockEdge) -> tuple[tuple[int, int], ...]:
+            return detector.report(LockGraph(shard=shard, edges=edges)).victims
 
-        assert say(1, edge(1, 2), edge(5, 1)) == ()
+        assert report(1, edge(1, 2), edge(5, 1)) == ()
         await trio.sleep(0.5)
-        assert say(2, edge(2, 3), edge(3, 9)) == ()
+        assert report(2, edge(2, 3), edge(3, 9)) == ()
         await trio.sleep(0.5)
-        assert say(1, edge(1, 2)) == ()
-        assert say(3, edge(3, 1)) == ()
+        assert report(1, edge(1, 2)) == ()
+        assert report(3, edge(3, 1)) == ()
         await trio.sleep(0.5)
-        assert say(2, edge(2, 3)) == ()
-        assert say(3, edge(3, 1)) == ((1, 3),), "only the shard of the largest wait hears of it"
+        assert report(2, edge(2, 3)) == ()
+        assert report(3, edge(3, 1)) == ((1, 3),), "only the shard of the largest wait hears of it"
         await trio.sleep(0.5)
-        assert say(1, edge(1, 2)) == ()
-        assert say(3, edge(4, 1)) == ()
+        assert report(1, edge(1, 2)) == ()
+        assert report(3, edge(4, 1)) == ()
         await trio.sleep(3)
-        assert say(2, edge(2, 3)) == (), "old reports count no more"
+        assert report(2, edge(2, 3)) == (), "old reports count no more"
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_edges_seen_apart_make_no_circle() -> None:
+def test_edges_from_different_times_form_no_cycle() -> None:
     async def main() -> None:
-        circles = Circles()
+        detector = Circles()
         for _ in range(2):
-            assert not circles.report(LockGraph(shard=1, edges=(edge(1, 2),))).victims
+            assert not detector.report(LockGraph(shard=1, edges=(edge(1, 2),))).victims
             await trio.sleep(0.1)
         await trio.sleep(1)
         for _ in range(2):
-            assert not circles.report(LockGraph(shard=2, edges=(edge(2, 1),))).victims
+            assert not detector.report(LockGraph(shard=2, edges=(edge(2, 1),))).victims
             await trio.sleep(0.1)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_circle_through_two_shards_is_broken_in_seconds() -> None:
+def test_a_deadlock_across_two_shards_is_broken_in_seconds() -> None:
     async def scenario(world: World, a: Peer, b: Peer) -> None:
         inos = []
         for n in range(20):
@@ -114,7 +114,7 @@ def test_waiting_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         ino = (await world.mutate(a, 1, 0, create(ROOT_INO, b"f")))[0].ino
         await world.mutate(a, 1, 0, meta.Lock(ino=ino, owner=1, kind=1))
 
-        async def ask(ticket: int) -> meta.LockWaitReply:
+        async def poll(ticket: int) -> meta.LockWaitReply:
             request = meta.LockWait(
                 shard=0, session=2, ticket=ticket, ino=ino, owner=9, kind=0, start=ticket
             )
@@ -123,12 +123,12 @@ def test_waiting_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(renew, world, a, b)
             for ticket in (1, 2):
-                assert not (await ask(ticket)).granted
+                assert not (await poll(ticket)).granted
             with pytest.raises(FsError) as caught:
-                await ask(3)
+                await poll(3)
             assert caught.value.errno == errno.ENOLCK
             await trio.sleep(1.5)
-            assert not (await ask(3)).granted, "the first gave its place up by not asking again"
+            assert not (await poll(3)).granted, "the first gave its place up by not asking again"
             nursery.cancel_scope.cancel()
 
     run(scenario)

@@ -1,4 +1,4 @@
-"""A metadata node starts with its own log, or with none because it was told to."""
+"""Tests that a metadata node starts only with its own log, unless it is being rebuilt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CLUSTER = b"c" * 16
 
 
 class Memory:
-    """A note, and chance."""
+    """An in-memory state file and entropy source."""
 
     def __init__(self) -> None:
         self.data: bytes | None = None
@@ -41,13 +41,13 @@ def take(
 
 
 def log(*, segment: bool = True) -> MemoryDirectory:
-    made = MemoryDirectory()
+    directory = MemoryDirectory()
     if segment:
-        made.write_whole("wal-0000000000000001", b"records")
-    return made
+        directory.write_whole("wal-0000000000000001", b"records")
+    return directory
 
 
-def test_a_node_knows_its_log_again_and_misses_it():
+def test_a_node_accepts_its_own_log_and_refuses_an_empty_directory():
     note, own = Memory(), log(segment=False)
     take(own, note)
     take(own, note, must_be=True)
@@ -58,7 +58,7 @@ def test_a_node_knows_its_log_again_and_misses_it():
     take(own, note)
 
 
-def test_an_empty_log_is_taken_by_who_was_told_to_begin_empty():
+def test_an_empty_log_is_accepted_for_a_rebuild():
     note, first, second = Memory(), log(), log(segment=False)
     take(first, note)
     take(second, note, rebuilt=True)
@@ -67,7 +67,7 @@ def test_an_empty_log_is_taken_by_who_was_told_to_begin_empty():
         take(first, note)
 
 
-def test_a_log_of_an_earlier_version_is_taken_and_missed():
+def test_a_log_of_an_earlier_release_is_adopted_and_then_required():
     with pytest.raises(Refused, match=r"is empty"):
         take(log(segment=False), Memory(), must_be=True)
     note, own = Memory(), log()
@@ -77,7 +77,7 @@ def test_a_log_of_an_earlier_version_is_taken_and_missed():
         take(log(segment=False), note)
 
 
-def test_logs_and_states_of_others_are_refused_by_name():
+def test_logs_and_states_of_other_nodes_are_refused():
     note, own = Memory(), log()
     take(own, note)
     with pytest.raises(Refused, match=r"log of node 1 of cluster 6363.*this is node 2"):

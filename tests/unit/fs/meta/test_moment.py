@@ -1,4 +1,4 @@
-"""What another site is given: the records of one mark, whatever changed since."""
+"""Tests that a recovery point is exported as of its mark, despite later changes."""
 
 from __future__ import annotations
 
@@ -38,19 +38,19 @@ def seen(group: GroupState) -> dict[bytes, bytes]:
 
 
 def arrived(state: State, group: GroupState, before: dict[bytes, bytes], since: int, mark: int):
-    """Apply what is sent of a mark to what was there before; and tell whether only changes were."""
+    """Apply a mark's export to `before`; return the result and whether it was a delta."""
     assert group.tracker is not None
     changed = group.tracker.between(since, mark)
     out = Outgoing(state.store, group.group, dict(group.tracker.before or {}), changed)
-    there = dict(before) if changed is not None else {}
+    replica = dict(before) if changed is not None else {}
     while piece := out.next_piece():
         for key, value in records_of(piece):
             if value == GONE:
-                there.pop(key, None)
+                replica.pop(key, None)
             else:
-                there[key] = value[1:]
+                replica[key] = value[1:]
     out.close()
-    return there, changed is not None
+    return replica, changed is not None
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -64,10 +64,10 @@ def test_a_mark_is_sent_as_it_was(
     state = State(store)
     group = state.create(7, Config(voters=(1,)))
     change(group, chance, 300)
-    there: dict[bytes, bytes] = {}
+    replica: dict[bytes, bytes] = {}
     since = 0
     for mark in range(10, 80, 10):
-        for _ in range(chance.randrange(3)):  # another shard could not: drawn again, or given up
+        for _ in range(chance.randrange(3)):  # a mark that failed on another shard
             group.mark(mark - chance.randrange(6))
             change(group, chance, 10)
         group.mark(mark)
@@ -75,8 +75,8 @@ def test_a_mark_is_sent_as_it_was(
         change(group, chance, chance.randrange(40))
         flush(state)
         change(group, chance, chance.randrange(40))
-        there, only_changes = arrived(state, group, there, since, mark)
-        assert there == wanted
+        replica, only_changes = arrived(state, group, replica, since, mark)
+        assert replica == wanted
         assert only_changes or not since
         since = mark
         change(group, chance, chance.randrange(20))

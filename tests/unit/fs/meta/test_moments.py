@@ -1,4 +1,4 @@
-"""An operation across shards is refused only for what was so at one moment."""
+"""Tests that a cross-shard operation fails only for a state that really existed."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ import trio
 from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.fs.meta.transactions.coordinator import Transactions, _Space
+from cfs.fs.meta.transactions.coordinator import Transactions, _NamespaceReader
 from cfs.fs.meta.transactions.plan import EXCHANGE, NOREPLACE, ancestry, home_of_directory, plan
 from tests.unit.fs.meta.test_outliving import hold_finishes
 from tests.unit.fs.meta.test_service import create, run
 
 
 async def directories(world, peer):
-    """Make a directory in every shard; give them by shard."""
-    found = {}
+    """Create a directory in every shard and return their inodes by shard."""
+    by_shard = {}
     for number in range(12):
         name = b"dir%d" % number
         attrs = await world.mutate(peer, 1, 0, create(1, name, stat.S_IFDIR | 0o755))
-        found.setdefault(shard_of(Ino(attrs[0].ino)), attrs[0].ino)
-    return found
+        by_shard.setdefault(shard_of(Ino(attrs[0].ino)), attrs[0].ino)
+    return by_shard
 
 
 def rename(parent, name, new_parent, new_name):
@@ -34,12 +34,12 @@ def rename(parent, name, new_parent, new_name):
 
 
 def once_while_planned(world, name, meanwhile):
-    """Do something once, after `name` was looked up for a plan and before the rest is read."""
-    plain = world.service.handlers["meta.lookup"]
+    """Run `meanwhile` once, right after planning has looked up `name`."""
+    original = world.service.handlers["meta.lookup"]
     done = []
 
     async def lookup(context, request, payload):
-        answer = plain(context, request, payload)
+        answer = original(context, request, payload)
         answer = await answer if inspect.isawaitable(answer) else answer
         if request.name == name and not done:
             done.append(True)
@@ -51,7 +51,7 @@ def once_while_planned(world, name, meanwhile):
 
 
 def delegated(world, peer, session, directory, *ops):
-    """Give a function that has `directory` delegated and works there ahead: no latch is taken."""
+    """Return a function that runs `ops` under a delegation of `directory`, without latches."""
 
     async def work():
         shard = shard_of(Ino(directory))
@@ -67,18 +67,18 @@ def delegated(world, peer, session, directory, *ops):
     return work
 
 
-def test_a_removed_directory_is_not_below_where_it_was():
+def test_the_stale_parent_of_a_removed_directory_is_not_followed():
     class Space:
-        """Directory 7 was removed from 6, which is there."""
+        """A namespace in which directory 7 was removed from the existing directory 6."""
 
         async def attr(self, ino):
             await trio.lowlevel.checkpoint()
             return SimpleNamespace(parent={7: 6, 6: 1}[ino], nlink={7: 0, 6: 2}[ino])
 
-    for directory, says in ((7, errno.ENOENT), (6, errno.EINVAL)):
+    for directory, code in ((7, errno.ENOENT), (6, errno.EINVAL)):
         with pytest.raises(FsError) as error:
             trio.run(ancestry, Space(), directory, 6)
-        assert error.value.errno == says
+        assert error.value.errno == code
 
 
 @pytest.mark.parametrize(
@@ -93,7 +93,7 @@ def test_a_removed_directory_is_not_below_where_it_was():
         ),
     ],
 )
-def test_a_plan_heeds_which_inode_must_have_a_name(op):
+def test_a_plan_checks_the_expected_inode_of_an_entry(op):
     class Space:
         async def lookup(self, parent, name):
             kind = stat.S_IFREG if name == b"file" else stat.S_IFDIR
@@ -145,28 +145,28 @@ def test_a_name_that_was_replaced_meanwhile_is_not_absent():
 
 
 @pytest.mark.parametrize(
-    ("mode", "says"), [(stat.S_IFDIR | 0o755, errno.EISDIR), (stat.S_IFREG | 0o644, 0)]
+    ("mode", "code"), [(stat.S_IFDIR | 0o755, errno.EISDIR), (stat.S_IFREG | 0o644, 0)]
 )
-def test_a_rename_does_not_tell_of_what_came_to_its_target_meanwhile(mode, says):
+def test_a_rename_replans_when_its_target_appears_concurrently(mode, code):
     async def test(world, a, b):
         homes = await directories(world, a)
         one, two = homes[1], homes[2]
         (file, _) = await world.mutate(a, 1, 1, create(one, b"f"))
-        plain = Transactions._begin
+        original = Transactions._begin
         met = []
 
         async def begin(self, *args):
             if not met:
                 met.append(True)  # planned: nothing is there
                 await delegated(world, b, 2, two, create(two, b"x", mode))()
-            return await plain(self, *args)
+            return await original(self, *args)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Transactions, "_begin", begin)
-            if says:
+            if code:
                 with pytest.raises(FsError) as error:
                     await world.mutate(a, 1, 2, rename(one, b"f", two, b"x"))
-                assert error.value.errno == says
+                assert error.value.errno == code
             else:
                 await world.mutate(a, 1, 2, rename(one, b"f", two, b"x"))
                 assert (await world.lookup(a, 1, two, b"x")).entry.ino == file.ino
@@ -175,7 +175,7 @@ def test_a_rename_does_not_tell_of_what_came_to_its_target_meanwhile(mode, says)
     run(test)
 
 
-def test_a_rename_that_must_not_replace_tells_of_what_came_to_its_target():
+def test_a_noreplace_rename_fails_when_its_target_appears_concurrently():
     async def test(world, a, b):
         homes = await directories(world, a)
         one, two = homes[1], homes[2]
@@ -192,43 +192,43 @@ def test_a_rename_that_must_not_replace_tells_of_what_came_to_its_target():
     run(test)
 
 
-def test_an_ancestor_that_was_removed_meanwhile_is_not_missed_by_who_left_it():
+def test_a_rename_replans_when_a_former_ancestor_is_removed():
     async def test(world, a, b):
         homes = await directories(world, a)
         one, two, three = homes[1], homes[2], homes[3]
         (upper, _) = await world.mutate(a, 1, 1, create(one, b"upper", stat.S_IFDIR | 0o755))
         (deep, _) = await world.mutate(a, 1, 1, create(upper.ino, b"deep", stat.S_IFDIR | 0o755))
         await world.mutate(a, 1, 3, create(three, b"moved", stat.S_IFDIR | 0o755))
-        plain = _Space.attr
+        original = _NamespaceReader.attr
         left = []
 
         async def attr(self, ino):
-            found = await plain(self, ino)
+            result = await original(self, ino)
             if ino == deep.ino and not left:
                 left.append(True)
                 await world.mutate(b, 2, 2, rename(upper.ino, b"deep", two, b"deep"))
                 await world.mutate(b, 2, 1, meta.Rmdir(parent=one, name=b"upper"))
                 await trio.sleep(1)
-            return found
+            return result
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_Space, "attr", attr)
+            patch.setattr(_NamespaceReader, "attr", attr)
             await world.mutate(a, 1, 1, rename(three, b"moved", deep.ino, b"moved"))
         assert left
 
     run(test)
 
 
-def test_a_name_that_a_transaction_holds_is_waited_for_when_another_is_planned():
+def test_planning_waits_for_an_entry_locked_by_a_transaction():
     async def test(world, a, b):
         homes = await directories(world, a)
         one, two, three = homes[1], homes[2], homes[3]
-        (made, _) = await world.mutate(a, 1, 3, create(three, b"f"))
-        await world.mutate(a, 1, 1, meta.Link(ino=made.ino, parent=one, name=b"l"))
-        asked, answer = hold_finishes(world)
+        (created, _) = await world.mutate(a, 1, 3, create(three, b"f"))
+        await world.mutate(a, 1, 1, meta.Link(ino=created.ino, parent=one, name=b"l"))
+        blocked, answer = hold_finishes(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.mutate, a, 1, 2, rename(one, b"l", two, b"moved"))
-            await asked.wait()
+            await blocked.wait()
             errors = []
 
             async def remove():
@@ -239,14 +239,14 @@ def test_a_name_that_a_transaction_holds_is_waited_for_when_another_is_planned()
 
             nursery.start_soon(remove)
             await trio.sleep(0.2)
-            assert not errors  # it was a file there: that it is moved is decided
+            assert not errors  # the move is decided, so ENOTDIR would be stale
             answer.set()
         assert errors == [errno.ENOENT]
 
     run(test)
 
 
-def test_a_directory_that_is_being_made_is_waited_for_when_a_move_of_it_is_planned():
+def test_planning_a_move_waits_for_a_directory_being_created():
     async def test(world, a, b):
         homes = await directories(world, a)
         count = len(world.groups)
@@ -254,10 +254,10 @@ def test_a_directory_that_is_being_made_is_waited_for_when_a_move_of_it_is_plann
             name for name in (b"new%d" % n for n in range(99))
             if home_of_directory(1, name, count, spread=True) == 1
         )  # fmt: skip
-        asked, answer = hold_finishes(world)
+        blocked, answer = hold_finishes(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.mutate, a, 1, 0, create(1, name, stat.S_IFDIR | 0o755))
-            await asked.wait()  # its name shows, its inode does not
+            await blocked.wait()  # its name shows, its inode does not
             moved = trio.Event()
 
             async def move():

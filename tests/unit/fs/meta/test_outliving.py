@@ -1,4 +1,4 @@
-"""What outlives a request: a cross-shard operation is finished, but no longer than its term."""
+"""Tests that cross-shard operations outlive their request, but not the leader's term."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
 def hold_finishes(world):
-    """Have no shard answer the end of a transaction; give events: one was asked, answer."""
-    asked, answer = trio.Event(), trio.Event()
+    """Block every shard's `TxnFinish`; return the events (blocked, resume)."""
+    blocked, answer = trio.Event(), trio.Event()
 
     def held(group):
-        plain = group.propose
+        original = group.propose
 
         async def propose(entry):
             batch = commands.decode_batch(entry)
             if any(isinstance(c, commands.TxnFinish) for c in batch.commands):
-                asked.set()
+                blocked.set()
                 await answer.wait()
-            return await plain(entry)
+            return await original(entry)
 
         group.propose = propose
 
     for group in world.groups.values():
         held(group)
-    return asked, answer
+    return blocked, answer
 
 
 async def make_directories(world, peer):
-    """Make directories at the top: most are another shard's."""
+    """Create top-level directories, most of which land on other shards."""
     for number in range(8):
         await world.mutate(peer, 1, 0, create(1, b"d%d" % number, stat.S_IFDIR | 0o755))
 
@@ -48,10 +48,10 @@ def test_a_node_that_stops_does_not_wait_for_the_transactions_it_drives():
             await trio.testing.wait_all_tasks_blocked()
             peer = Peer("a")
             await world.open(peer, 1)
-            asked, _ = hold_finishes(world)
+            blocked, _ = hold_finishes(world)
             nursery.start_soon(make_directories, world, peer)
             with trio.fail_after(5):
-                await asked.wait()
+                await blocked.wait()
             began = trio.current_time()
             nursery.cancel_scope.cancel()
         assert trio.current_time() - began < 1
@@ -59,12 +59,12 @@ def test_a_node_that_stops_does_not_wait_for_the_transactions_it_drives():
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_decided_operation_is_finished_though_nobody_waits_for_it():
+def test_a_decided_operation_finishes_after_its_caller_is_cancelled():
     async def test(world, a, b):
-        asked, answer = hold_finishes(world)
+        blocked, answer = hold_finishes(world)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(make_directories, world, a)
-            await asked.wait()
+            await blocked.wait()
             nursery.cancel_scope.cancel()
         answer.set()
         await trio.sleep(1)
@@ -74,15 +74,15 @@ def test_a_decided_operation_is_finished_though_nobody_waits_for_it():
     run(test)
 
 
-def test_an_inode_goes_though_the_request_that_removed_it_was_given_up():
+def test_an_inode_is_reclaimed_after_its_unlink_request_is_cancelled():
     async def test(world, a, _b):
         state = world.groups[1].state
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", stat.S_IFREG | 0o644))
-        await world.mutate(a, 1, 0, meta.Link(ino=made.ino, parent=1, name=b"g"))
-        plain = world.groups[1].propose
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", stat.S_IFREG | 0o644))
+        await world.mutate(a, 1, 0, meta.Link(ino=created.ino, parent=1, name=b"g"))
+        original = world.groups[1].propose
 
         async def propose(entry):
-            answer = await plain(entry)
+            answer = await original(entry)
             await trio.sleep(1)
             return answer
 
@@ -90,21 +90,21 @@ def test_an_inode_goes_though_the_request_that_removed_it_was_given_up():
         with trio.move_on_after(0.5):
             both = [meta.Unlink(parent=1, name=name) for name in (b"f", b"g")]
             await world.mutate(a, 1, 0, *both)
-        world.groups[1].propose = plain
-        assert read.orphans(state, 0, 10) == (made.ino,)
+        world.groups[1].propose = original
+        assert read.orphans(state, 0, 10) == (created.ino,)
         await trio.sleep(3 * RESCAN_S)
         assert not read.orphans(state, 0, 10)
 
     run(test, limit_s=120)
 
 
-def test_who_comes_while_a_term_closes_hears_that_it_is_over():
+def test_a_background_task_is_refused_while_the_term_ends():
     async def test(world, _a, _b):
-        led = world.service.shards_led()[0]
+        leader = world.service.shards_led()[0]
         async with trio.open_nursery() as closed:
             pass
-        led._nursery, of_the_term = closed, led._nursery
-        assert not led.background(trio.sleep, 0)
-        led._nursery = of_the_term
+        leader._nursery, of_the_term = closed, leader._nursery
+        assert not leader.background(trio.sleep, 0)
+        leader._nursery = of_the_term
 
     run(test)

@@ -1,4 +1,4 @@
-"""What is removed in the background is removed in short steps."""
+"""Tests that the reaper reclaims inodes in bounded steps."""
 
 from __future__ import annotations
 

@@ -11,11 +11,11 @@ from tests.unit.fs.meta.test_service import create, run
 
 ATTEMPT_S = Limits().attempt_s
 OVER_S = RECALL_S_MAX + 10
-"""The client's time, a lease term, and a last attempt."""
+"""Upper limit for a recall: its timeout, a lease term and a last attempt."""
 
 
 async def hang(world, peer, session, nursery):
-    """Have a client renew for ever and answer no recall."""
+    """Make a client keep renewing its session but never answer a recall."""
 
     async def renew():
         while True:
@@ -29,8 +29,8 @@ async def hang(world, peer, session, nursery):
     nursery.start_soon(renew)
 
 
-async def ask_as_clients_do(request):
-    """Repeat a request, giving each attempt up after a while; say how long it took."""
+async def retry_like_a_client(request):
+    """Retry a request with a per-attempt timeout; return the total time."""
     began = trio.current_time()
     while True:
         with trio.move_on_after(ATTEMPT_S):
@@ -38,46 +38,46 @@ async def ask_as_clients_do(request):
             return trio.current_time() - began
 
 
-def test_a_client_that_renews_and_does_not_answer_holds_nobody_up_for_long():
+def test_a_client_that_renews_but_ignores_recalls_blocks_others_for_a_bounded_time():
     async def test(world, a, b):
         await world.lookup(b, 2, 1, b"f")
         async with trio.open_nursery() as nursery:
             await hang(world, b, 2, nursery)
-            took = await ask_as_clients_do(lambda: world.mutate(a, 1, 0, create(1, b"f"), seq=1))
+            took = await retry_like_a_client(lambda: world.mutate(a, 1, 0, create(1, b"f"), seq=1))
             nursery.cancel_scope.cancel()
         assert RECALL_S_MAX <= took < OVER_S
 
     run(test)
 
 
-def test_so_with_what_it_writes_whoever_asks():
+def test_the_recall_timeout_counts_from_the_first_waiter():
     async def test(world, a, b):
-        (made, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
+        (created, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
         async with trio.open_nursery() as nursery:
             await hang(world, b, 2, nursery)
             with trio.move_on_after(RECALL_S_MAX - 1):  # another had been waiting, and gave up
                 await world.lookup(a, 0, 1, b"f")
             got = []
 
-            async def look():
+            async def lookup():
                 got.append(await world.lookup(a, 1, 1, b"f"))
 
-            assert await ask_as_clients_do(look) < OVER_S - RECALL_S_MAX
+            assert await retry_like_a_client(lookup) < OVER_S - RECALL_S_MAX
             nursery.cancel_scope.cancel()
-        assert got[0].entry.ino == made.ino
+        assert got[0].entry.ino == created.ino
 
     run(test)
 
 
-def test_a_guess_leaves_a_slow_client_alone_until_somebody_waits():
+def test_a_speculative_recall_does_not_expire_a_slow_client():
     async def test(world, a, b):
-        (made, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
-        led = world.service.led(0)
+        (created, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
+        leader = world.service.led(0)
         async with trio.open_nursery() as nursery:
             await hang(world, b, 2, nursery)
-            await led.recalls.ask_back((made.ino,), but=1, readers=True)
+            await leader.recalls.ask_back((created.ino,), but=1, readers=True)
             await trio.sleep(GUESS_S_MAX + RECALL_S_MAX)
-            assert led.owns(2, made.ino)
+            assert leader.owns(2, created.ino)
             nursery.cancel_scope.cancel()
 
     run(test)

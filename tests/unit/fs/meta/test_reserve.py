@@ -1,4 +1,4 @@
-"""Hosts whose disks another program fills: they go on from their reserves. Virtual time."""
+"""Tests that hosts keep running on their reserves when another program fills the disk."""
 
 from __future__ import annotations
 

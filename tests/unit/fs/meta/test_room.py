@@ -1,4 +1,4 @@
-"""A flush that is cut short leaves the state as it was, for the one that follows."""
+"""Tests that a cancelled flush leaves the state ready for the next flush."""
 
 import pytest
 import trio
@@ -8,7 +8,7 @@ from cfs.net.system import TrioThreads
 
 
 class State:
-    """Counts what is done to it, in the order of a state's own rules."""
+    """A fake state that counts flushes and checks that they do not overlap."""
 
     def __init__(self):
         self.flushing = False
@@ -36,7 +36,7 @@ def test_a_node_that_stops_as_a_flush_begins_flushes_once_more():
         with trio.CancelScope() as stopping:
             stopping.cancel()
             await room.flush(state, threads)
-            pytest.fail("it was to be cancelled")
+            pytest.fail("the flush was not cancelled")
         assert state.flushed == 0
         await room.flush(state, threads)
 

@@ -24,7 +24,7 @@ SHARDS = 4
 
 
 class Group:
-    """A group of one that commits at once, or when `gate` opens."""
+    """A fake single-replica group that commits immediately."""
 
     journals = SimpleNamespace(by_serial=dict)
 
@@ -66,7 +66,7 @@ class Clock:
 
 
 class Peer:
-    """A client's end: records recalls, answers through `on_recall`."""
+    """A fake client connection that records recalls and answers through `on_recall`."""
 
     def __init__(self, name):
         self.name, self.role = name, "client"
@@ -152,28 +152,28 @@ def create(parent, name, mode=stat.S_IFREG | 0o644, lease=0):
     return meta.Create(parent=parent, name=name, mode=mode, uid=0, gid=0, lease=lease)
 
 
-def test_a_shard_that_is_asked_for_what_a_level_brought_is_at_it_first():
+def test_a_shard_raises_its_feature_level_before_a_command_that_needs_it():
     async def test(world, _a, _b):
-        led = world.service.led(0)
-        with pytest.raises(Unavailable, match=r"level 2, and this node knows .* at level 1"):
-            await led.propose(commands.Lead())
-        assert led.group.level == 1
+        leader = world.service.led(0)
+        with pytest.raises(Unavailable, match=r"level 2, but this node still sees .* at level 1"):
+            await leader.propose(commands.Lead())
+        assert leader.group.level == 1
         world.level = 2
-        await led.propose(commands.Lead())
-        assert led.group.level == 2
+        await leader.propose(commands.Lead())
+        assert leader.group.level == 2
 
     run(test)
 
 
 def test_a_mutation_recalls_readers_but_not_its_own_session():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f"))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f"))
         for peer, session in ((a, 1), (b, 2)):
             reply = await world.lookup(peer, session, 1, b"f")
             assert reply.lease & Lease.READ
             assert reply.directory_lease & Lease.READ
-        await world.mutate(a, 1, 0, meta.SetAttr(ino=made.ino, mode=0o600))
-        assert [h.ino for r in b.recalls for h in r.leases] == [made.ino]
+        await world.mutate(a, 1, 0, meta.SetAttr(ino=created.ino, mode=0o600))
+        assert [h.ino for r in b.recalls for h in r.leases] == [created.ino]
         assert a.recalls == []
         await world.mutate(a, 1, 0, create(1, b"g"))
         assert b.recalls[-1].leases == (Held(1, 0),)
@@ -200,20 +200,20 @@ def test_no_lease_is_granted_between_recall_and_change():
     run(test)
 
 
-def test_a_read_brings_a_foreign_write_lease_down_and_sees_what_was_flushed():
+def test_a_read_recalls_another_write_lease_and_sees_the_flushed_data():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
 
         async def flush(request):
-            assert request.leases == (Held(made.ino, Lease.READ),)
-            commit = meta.Commit(ino=made.ino, extents=(), size=77)
+            assert request.leases == (Held(created.ino, Lease.READ),)
+            commit = meta.Commit(ino=created.ino, extents=(), size=77)
             await world.mutate(a, 1, 0, commit)
 
         a.on_recall = flush
         reply = await world.lookup(b, 2, 1, b"f")
         assert reply.entry.attr.size == 77
         with pytest.raises(FsError) as error:
-            await world.mutate(a, 1, 0, meta.Commit(ino=made.ino, extents=(), size=78))
+            await world.mutate(a, 1, 0, meta.Commit(ino=created.ino, extents=(), size=78))
         assert error.value.errno == errno.ESTALE
 
     run(test)
@@ -221,33 +221,33 @@ def test_a_read_brings_a_foreign_write_lease_down_and_sees_what_was_flushed():
 
 def test_a_listing_recalls_a_written_file_of_two_names_once():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
-        await world.mutate(a, 1, 0, meta.Link(ino=made.ino, parent=1, name=b"g"))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
+        await world.mutate(a, 1, 0, meta.Link(ino=created.ino, parent=1, name=b"g"))
         for _ in range(2):
-            await world.mutate(a, 1, 0, meta.Acquire(ino=made.ino))
+            await world.mutate(a, 1, 0, meta.Acquire(ino=created.ino))
             request = meta.ReadDir(shard=0, session=2, ino=1, cookie=0, limit=10)
             reply = await world.ask(b, "meta.readdir", request)
-            assert [e.ino for e in reply.entries] == [made.ino] * 2
-        assert [r.leases for r in a.recalls] == [(Held(made.ino, Lease.READ),)] * 2
+            assert [e.ino for e in reply.entries] == [created.ino] * 2
+        assert [r.leases for r in a.recalls] == [(Held(created.ino, Lease.READ),)] * 2
 
     run(test)
 
 
-def test_a_silent_client_loses_its_session_but_no_sooner_than_its_trust_ends():
+def test_a_silent_client_loses_its_session_only_after_its_lease_expires():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
         a.closed.set()
         before = trio.current_time()
         reply = await world.lookup(b, 2, 1, b"f")
-        assert reply.entry.ino == made.ino
+        assert reply.entry.ino == created.ino
         assert 2.9 < trio.current_time() - before < 5
         with pytest.raises((SessionExpired, Unavailable)):
-            await world.mutate(a, 1, 0, meta.Commit(ino=made.ino, extents=(), size=1))
+            await world.mutate(a, 1, 0, meta.Commit(ino=created.ino, extents=(), size=1))
 
     run(test)
 
 
-def test_the_same_number_takes_effect_once_in_any_order():
+def test_a_sequence_number_takes_effect_once_in_any_order():
     async def test(world, a, _b):
         second = await world.mutate(a, 1, 0, create(1, b"two"), seq=2)
         first = await world.mutate(a, 1, 0, create(1, b"one"), seq=1)
@@ -301,7 +301,7 @@ def test_operations_across_shards():
 
 @pytest.mark.parametrize("nested", [False, True])
 def test_a_directory_is_empty_once_its_last_name_has_moved(nested):
-    """Its shard may have to hear of that yet: the driver died when the move was decided."""
+    """Rmdir succeeds even if the coordinator died right after deciding the move."""
 
     async def test(world, a, b):
         d = {}
@@ -323,7 +323,7 @@ def test_a_directory_is_empty_once_its_last_name_has_moved(nested):
         with pytest.raises(Unavailable):
             await world.mutate(b, 2, 2, move, seq=1)
         transactions._finish_parts = finish
-        await world.mutate(b, 2, 2, move, seq=1)  # it is done, whoever asks again
+        await world.mutate(b, 2, 2, move, seq=1)  # a retry sees it as done
         await world.mutate(a, 1, shard, meta.Rmdir(parent=parent, name=name))
 
     run(test)
@@ -331,8 +331,8 @@ def test_a_directory_is_empty_once_its_last_name_has_moved(nested):
 
 def test_an_orphan_lives_while_it_is_open():
     async def test(world, a, b):
-        (made, _) = await world.mutate(a, 1, 0, create(1, b"f"))
-        request = meta.GetAttr(shard=0, session=2, ino=made.ino, lease=Lease.OPEN)
+        (created, _) = await world.mutate(a, 1, 0, create(1, b"f"))
+        request = meta.GetAttr(shard=0, session=2, ino=created.ino, lease=Lease.OPEN)
         await world.ask(b, "meta.getattr", request)
         await world.mutate(a, 1, 0, meta.Unlink(parent=1, name=b"f"))
         await trio.sleep(10)
@@ -340,7 +340,7 @@ def test_an_orphan_lives_while_it_is_open():
             renew = meta.Renew(session=2, shards=(0,))
             await world.ask(b, "meta.renew", renew)
         assert (await world.ask(b, "meta.getattr", request)).attr.nlink == 0
-        drop = (Held(made.ino, Lease.OPEN),)
+        drop = (Held(created.ino, Lease.OPEN),)
         await world.ask(b, "meta.renew", meta.Renew(session=2, shards=(0,), drop=drop))
         await trio.sleep(1)
         with pytest.raises(FsError):
@@ -349,7 +349,7 @@ def test_an_orphan_lives_while_it_is_open():
     run(test)
 
 
-def test_rival_renames_across_shards_both_end():
+def test_competing_renames_across_shards_both_finish():
     async def test(world, a, b):
         d = {}
         for i in range(40):
@@ -359,7 +359,7 @@ def test_rival_renames_across_shards_both_end():
         await world.mutate(a, 1, 2, create(d[2], b"x"))
         outcomes = []
 
-        async def one(peer, session, shard, op):
+        async def attempt(peer, session, shard, op):
             try:
                 outcomes.append(await world.mutate(peer, session, shard, op))
             except FsError as error:
@@ -370,8 +370,8 @@ def test_rival_renames_across_shards_both_end():
             async with trio.open_nursery() as nursery:
                 go = meta.Rename(parent=d[1], name=src, new_parent=d[2], new_name=dst)
                 come = meta.Rename(parent=d[2], name=src, new_parent=d[1], new_name=dst)
-                nursery.start_soon(one, a, 1, 2, go)
-                nursery.start_soon(one, b, 2, 1, come)
+                nursery.start_soon(attempt, a, 1, 2, go)
+                nursery.start_soon(attempt, b, 2, 1, come)
         assert len(outcomes) == 20
         assert not any(isinstance(o, FsError) for o in outcomes)
 
@@ -382,23 +382,25 @@ def test_an_unnamed_file_gets_its_first_name_in_another_shard():
     async def scenario(world, a, b):
         here = (await world.mutate(a, 1, 0, create(ROOT_INO, b"f")))[0]
         await world.mutate(a, 1, 0, meta.Unlink(parent=ROOT_INO, name=b"f"))
-        made = meta.MakeOrphan(
+        created = meta.MakeOrphan(
             parent=ROOT_INO, mode=stat.S_IFREG | 0o600, uid=0, gid=0, lease=int(Lease.OPEN)
         )
-        ino = (await world.mutate(a, 1, 0, made))[0].ino
+        ino = (await world.mutate(a, 1, 0, created))[0].ino
         assert ino != here.ino
         for n in range(20):
             name = b"d%d" % n
-            there = (await world.mutate(a, 1, 0, create(ROOT_INO, name, stat.S_IFDIR | 0o755)))[0]
-            if shard_of(Ino(there.ino)):
+            directory = (await world.mutate(a, 1, 0, create(ROOT_INO, name, stat.S_IFDIR | 0o755)))[
+                0
+            ]
+            if shard_of(Ino(directory.ino)):
                 break
-        shard = shard_of(Ino(there.ino))
-        link = meta.Link(ino=ino, parent=there.ino, name=b"named")
+        shard = shard_of(Ino(directory.ino))
+        link = meta.Link(ino=ino, parent=directory.ino, name=b"named")
         assert (await world.mutate(a, 1, shard, link))[0].nlink == 1
         drop = meta.Renew(session=1, shards=(0,), drop=(Held(ino, Lease.OPEN),))
         await world.ask(a, "meta.renew", drop)
         await trio.sleep(1)
-        reply = await world.lookup(b, 2, there.ino, b"named")
+        reply = await world.lookup(b, 2, directory.ino, b"named")
         assert reply.entry.ino == ino
         attr = await world.ask(b, "meta.getattr", meta.GetAttr(shard=0, session=2, ino=ino))
         assert attr.attr.nlink == 1

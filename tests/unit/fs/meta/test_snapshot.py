@@ -1,4 +1,4 @@
-"""Snapshots below the host, and the sender over a pool."""
+"""Tests snapshot streaming and staging, and the pool-based Raft sender."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from cfs.fs.meta.state.state import GroupState, State
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
-    made = LmdbStore(tmp_path, sync=False)
-    yield made
-    made.close()
+    opened = LmdbStore(tmp_path, sync=False)
+    yield opened
+    opened.close()
 
 
 def fill(state: State, count: int) -> GroupState:
@@ -105,7 +105,7 @@ def test_orphans_are_wiped_and_others_stay(store: LmdbStore) -> None:
     assert state.free_slot() == 1
 
 
-def test_a_record_made_absent_is_noticed(store: LmdbStore) -> None:
+def test_a_missing_or_changed_record_is_detected(store: LmdbStore) -> None:
     group = fill(State(store), 300)
     meta = check_digest(store, 7)
     assert meta is not None
@@ -123,7 +123,7 @@ def test_a_record_made_absent_is_noticed(store: LmdbStore) -> None:
 
 
 class Pool:
-    """Takes what is posted, or is down."""
+    """A fake pool that records posted messages and can be down."""
 
     def __init__(self) -> None:
         self.posted: list[RaftMessages] = []

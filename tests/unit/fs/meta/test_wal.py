@@ -79,7 +79,7 @@ def test_golden_bytes() -> None:
     )
 
 
-def test_replay_gives_back_what_was_written() -> None:
+def test_replay_returns_the_written_records() -> None:
     directory = MemoryDirectory()
     wal = Wal(directory)
     wal.write([mark(1, 0, 0), Record(Kind.STATE, 1, HardState(term=1)), mark(2, 0, 0)])
@@ -102,7 +102,7 @@ def test_replay_gives_back_what_was_written() -> None:
     assert indexes(Wal(directory).replayed[2]) == [(8, 3), (9, 3)]
 
 
-def test_torn_tail_at_every_byte_is_cut_and_reported() -> None:
+def test_torn_tail_at_every_byte_is_truncated_and_reported() -> None:
     directory = MemoryDirectory()
     wal = Wal(directory)
     wal.write([mark(1, 0, 0), mark(2, 0, 0)])
@@ -205,7 +205,7 @@ def test_damage_inside_an_unfinished_batch_is_a_torn_tail() -> None:
     assert again.replayed[1].entries == []
 
 
-def test_stale_bytes_of_another_place_are_not_taken_for_live_ones() -> None:
+def test_records_at_the_wrong_offset_or_segment_are_ignored() -> None:
     batch = b"".join(encode_batch([entries(1, 1, 1)], sequence=1, offset=24, batch=1))
     moved = segment_header(1) + batch + batch
     wal = Wal(rebuilt(moved))
@@ -282,7 +282,7 @@ def test_failed_sync_poisons_the_log() -> None:
         assert Wal(directory).replayed[1].entries == []
 
 
-def test_a_batch_without_room_is_taken_back_and_fits_later() -> None:
+def test_a_batch_on_a_full_disk_is_rolled_back_and_fits_later() -> None:
     for segment_bytes in (400, 1 << 20):  # in a segment, and where one is to be opened
         directory = MemoryDirectory()
         wal = Wal(directory, segment_bytes=segment_bytes)
@@ -364,7 +364,7 @@ def test_crash_at_each_call_keeps_every_acknowledged_batch() -> None:
     ids=["entry", "record"],
 )
 @pytest.mark.parametrize("behind", [False, True])
-def test_what_later_software_logged_is_named_and_kept(later: Record, *, behind: bool) -> None:
+def test_records_of_a_newer_release_are_reported_and_kept(later: Record, *, behind: bool) -> None:
     directory = MemoryDirectory()
     wal = Wal(directory)
     wal.write([mark(1, 0, 0), entries(1, 1, 1)])
@@ -387,7 +387,7 @@ def test_what_later_software_logged_is_named_and_kept(later: Record, *, behind: 
         assert Wal(rebuilt(data)).torn is not None
 
 
-def test_a_segment_of_a_later_version_is_named() -> None:
+def test_a_segment_of_a_newer_version_is_reported() -> None:
     header = segment_header(1).replace(b"CFSWAL01", b"CFSWAL02")[:16]
     with pytest.raises(Newer, match="CFSWAL02"):
         Wal(rebuilt(header + crc32c(header).to_bytes(4, "little") + bytes(40)))
@@ -429,7 +429,7 @@ def test_journal_records_outlive_their_segment_until_they_are_ended() -> None:
     assert (again.replayed[1].journals, again.torn) == ({2: SYNCED}, None)
 
 
-def test_zeroes_ahead_raise_no_doubt_and_any_part_of_a_batch_among_them_does() -> None:
+def test_padding_is_not_a_torn_tail_but_a_partial_batch_in_it_is() -> None:
     directory = MemoryDirectory()
     wal = Wal(directory)
     wal.write([journaled(1)])

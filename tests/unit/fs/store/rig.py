@@ -1,4 +1,4 @@
-"""A disk in memory with an index store that lags and loses what was not synced."""
+"""Test fixture: an in-memory disk and index store that lose unsynced data in a crash."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DISK_ID = b"disk-identifier!"
 
 
 class CrashStore(MemoryStore):
-    """A `MemoryStore` that survives with its last synced state; `fail` makes writes raise."""
+    """A `MemoryStore` that reverts to its last sync on `crash`; `error` makes writes fail."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class CrashStore(MemoryStore):
 
 
 class Rig:
-    """A disk's surroundings, which outlive its crashes."""
+    """The directory, index store and clock of a test disk, which survive its crashes."""
 
     def __init__(self, *, capacity: int = 1 << 30, reserve: int = 0, volume: int = 1 << 20) -> None:
         self.directory = MemoryDirectory(capacity=capacity)
@@ -107,8 +107,8 @@ def delete(disk: Disk, *numbers: int) -> None:
 
 
 def read(disk: Disk, number: int, index: int = 0) -> bytes:
-    found = disk.find(segment_of(number), index)
-    length = found[1].payload_length if found else 0
+    located = disk.find(segment_of(number), index)
+    length = located[1].payload_length if located else 0
     return bytes(disk.read(segment_of(number), index, 0, length)[1])
 
 

@@ -1,4 +1,4 @@
-"""One disk: what a put and a delete promise, damage, space, faults."""
+"""Tests one storage disk: durability of puts and deletes, damage, space and faults."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_the_same_bytes_again_succeed_and_others_are_refused():
     assert disk.counts().total.fragments == 1
 
 
-def test_rivals_in_one_group_are_told_apart():
+def test_conflicting_puts_in_one_group_are_detected():
     disk = Rig().open()
     first, same, other = make_put(1, b"a" * 99), make_put(1, b"a" * 99), make_put(1, b"b" * 99)
     disk.commit([first, same, other], ())
@@ -58,7 +58,7 @@ def test_rivals_in_one_group_are_told_apart():
     assert read(disk, 1) == b"a" * 99
 
 
-def test_an_answered_put_survives_power_loss():
+def test_an_acknowledged_put_survives_power_loss():
     rig = Rig()
     disk = rig.open()
     for number in range(1, 40):
@@ -68,12 +68,12 @@ def test_an_answered_put_survives_power_loss():
         if number % 5 == 0:
             rig.crash(seed=number)
             disk = rig.open()
-            for known in range(1, number + 1):
-                assert read(disk, known) == noise(known, 50_000)
+            for earlier in range(1, number + 1):
+                assert read(disk, earlier) == noise(earlier, 50_000)
     assert not disk.warnings
 
 
-def test_a_deleted_fragment_is_gone_for_good_and_its_blocks_are_free():
+def test_a_deletion_is_permanent_and_frees_its_blocks():
     rig = Rig()
     disk = rig.open()
     for number in range(1, 9):
@@ -153,7 +153,7 @@ def test_a_disk_whose_index_cannot_be_made_does_not_open():
         raise Corrupt("no")
 
     rig.open_store = broken  # type: ignore[method-assign]
-    with pytest.raises(OSError, match="index cannot be made"):
+    with pytest.raises(OSError, match="index cannot be created"):
         rig.open()
 
 
@@ -178,7 +178,7 @@ def test_a_long_deletion_frees_its_space_in_pieces():
 
 
 @pytest.mark.parametrize("nth", range(1, 9))
-def test_a_torn_tail_is_cut_and_what_was_answered_stays(nth: int):
+def test_a_torn_tail_is_truncated_and_acknowledged_puts_stay(nth: int):
     for seed in range(12):
         rig = Rig()
         disk = rig.open()
@@ -240,7 +240,7 @@ def test_a_damaged_record_in_the_middle_is_skipped_and_reported(place: int):
     assert read(rig.open(), 2) == noise(2, 100_000)
 
 
-def test_a_running_disk_whose_index_is_rebuilt_cuts_nothing():
+def test_rebuilding_the_index_of_a_running_disk_truncates_nothing():
     rig = Rig()
     disk = rig.open()
     for number in range(1, 6):
@@ -253,7 +253,7 @@ def test_a_running_disk_whose_index_is_rebuilt_cuts_nothing():
     assert [number for number, _ in listing(disk)] == [1, 2, 3, 4, 5]
     with pytest.raises(Corrupt):
         read(disk, 5)
-    assert disk.counts().lost_ms == 0  # each is known, found by a read or a scrub, and mended
+    assert disk.counts().lost_ms == 0  # all are indexed, so a read or scrub will repair them
     store(disk, make_put(5, noise(5, 100_000), repair=True), make_put(6, noise(6, 100_000)))
     rig.crash()
     disk = rig.open()
@@ -261,7 +261,7 @@ def test_a_running_disk_whose_index_is_rebuilt_cuts_nothing():
     assert read(disk, 6) == noise(6, 100_000)
 
 
-def test_fragments_that_are_gone_are_noted_and_the_note_is_kept():
+def test_fragment_loss_is_recorded_durably():
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, noise(1, 100_000)))
@@ -281,7 +281,7 @@ def test_fragments_that_are_gone_are_noted_and_the_note_is_kept():
 
 
 @pytest.mark.parametrize("index_lost", [False, True])
-def test_a_damaged_tail_counts_as_a_loss_once_the_index_cannot_tell(*, index_lost: bool):
+def test_a_damaged_tail_counts_as_a_loss_only_without_the_index(*, index_lost: bool):
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, noise(1, 100_000)))
@@ -350,7 +350,7 @@ def test_an_index_ahead_of_its_log_is_rebuilt():
 
 
 def fill(disk: Disk, first: int, *, repair: bool = False) -> int:
-    """Put until the disk refuses; give the number refused."""
+    """Store fragments until the disk is full; return the refused fragment's number."""
     for number in range(first, first + 100):
         try:
             store(disk, make_put(number, noise(number, 200_000), repair=repair))
@@ -372,7 +372,7 @@ def test_the_reserve_is_for_repair_and_deletion():
     assert not disk.fenced
 
 
-def test_a_really_full_disk_cuts_the_tail_and_deletes_all_the_same():
+def test_a_completely_full_disk_undoes_the_append_and_can_still_delete():
     rig = Rig(capacity=1 << 20, reserve=0)
     disk = rig.open()
     for number in range(1, 5):
@@ -380,7 +380,7 @@ def test_a_really_full_disk_cuts_the_tail_and_deletes_all_the_same():
     rig.directory.capacity = rig.directory.usage()[0] - rig.directory.usage()[1] + 8192
     total = rig.directory.capacity
     usage = rig.directory.usage
-    rig.directory.usage = lambda: (total, 1 << 30)  # type: ignore[method-assign] # somebody else takes it
+    rig.directory.usage = lambda: (total, 1 << 30)  # type: ignore[method-assign] # another program takes it
     size = rig.directory.open("00000001.volume").size()
     with pytest.raises(NoSpace):
         store(disk, make_put(9, noise(9, 200_000)))
@@ -394,7 +394,7 @@ def test_a_really_full_disk_cuts_the_tail_and_deletes_all_the_same():
     assert [n for n, _ in listing(rig.open())] == [2, 3, 4, 9]
 
 
-def test_what_only_the_page_cache_kept_of_a_failed_sync_is_not_vouched_for():
+def test_cached_data_from_a_failed_sync_is_not_recovered():
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, b"safe" * 2000))
@@ -410,7 +410,7 @@ def test_what_only_the_page_cache_kept_of_a_failed_sync_is_not_vouched_for():
     assert read(rig.open(), 2) == b"lost" * 2000
 
 
-def test_a_failing_disk_is_fenced_and_goes_on_reading():
+def test_a_failing_disk_is_fenced_and_still_serves_reads():
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, b"one"))
@@ -458,16 +458,16 @@ def test_dedupe_entries_die_with_their_segment():
     disk.index.publish([ref(2, 2), ref(4, 1)])
     delete(disk, 1)
     for _ in range(2):
-        found = [disk.index.find(c.to_bytes(32, "big")) for c in range(1, 5)]
-        assert found == [None, ref(2, 2), ref(3, 2), None]
+        refs = [disk.index.find(c.to_bytes(32, "big")) for c in range(1, 5)]
+        assert refs == [None, ref(2, 2), ref(3, 2), None]
         disk.close()
         disk = rig.open()
 
 
-def test_every_failing_call_in_turn_loses_nothing_answered():
+def test_a_failure_at_any_call_loses_nothing_acknowledged():
     for nth in range(1, 200):
         rig = Rig(volume=120_000)
-        answered: dict[int, bytes] = {}
+        acknowledged: dict[int, bytes] = {}
         deleted: set[int] = set()
         disk = rig.open()
         rig.directory.fail(nth, errno.EIO, for_ever=True)
@@ -476,24 +476,24 @@ def test_every_failing_call_in_turn_loses_nothing_answered():
             put = make_put(number, noise(number, 50_000))
             disk.commit([put], ())
             if put.error is None:
-                answered[number] = noise(number, 50_000)
+                acknowledged[number] = noise(number, 50_000)
             if number % 2 == 0:
                 try:
                     delete(disk, number - 1)
                 except Unavailable:
                     deleted.add(number - 1)  # may or may not have happened
                 else:
-                    answered.pop(number - 1, None)
+                    acknowledged.pop(number - 1, None)
                     deleted.discard(number - 1)
             disk.checkpoint()
         calls = rig.directory.calls - before
         rig.crash(seed=nth)
         disk = rig.open()
-        for number, payload in answered.items():
+        for number, payload in acknowledged.items():
             if number not in deleted:
                 assert read(disk, number) == payload, nth
         for number, _ in listing(disk):
-            assert number in answered or number > len(answered) or number in deleted, nth
+            assert number in acknowledged or number > len(acknowledged) or number in deleted, nth
             if number not in deleted:
                 assert read(disk, number) == noise(number, 50_000)
         if calls < nth:

@@ -1,4 +1,4 @@
-"""A process killed in the midst of puts and deletes: what it answered is there, no more."""
+"""Tests that exactly the acknowledged puts and deletes survive SIGKILL."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ for number in range(first, first + 10_000):
 
 
 @pytest.mark.parametrize("lines", [1, 37, 180])
-def test_what_was_answered_survives_kill_9(tmp_path: Path, lines: int):
+def test_acknowledged_changes_survive_kill_9(tmp_path: Path, lines: int):
     alive: set[int] = set()
     unsure: set[int] = set()
     first = 1
@@ -47,12 +47,12 @@ def test_what_was_answered_survives_kill_9(tmp_path: Path, lines: int):
         command = [sys.executable, "-c", WRITER, str(tmp_path), str(first)]
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as process:
             assert process.stdout is not None
-            said = [process.stdout.readline() for _ in range(lines)]
+            output = [process.stdout.readline() for _ in range(lines)]
             process.send_signal(signal.SIGKILL)
-            said += process.stdout.readlines()
+            output += process.stdout.readlines()
             process.wait(timeout=30)
         last = first - 1
-        for line in said:
+        for line in output:
             if not line.endswith("\n"):
                 continue
             verb, number = line.split()
@@ -73,10 +73,10 @@ def test_what_was_answered_survives_kill_9(tmp_path: Path, lines: int):
             reserve_bytes=0,
             volume_bytes_max=2_000_000,
         )
-        found = {number for number, _ in listing(disk)}
-        assert found - unsure == alive - unsure
-        assert len(found) >= lines // 2
-        for number in found:
+        stored = {number for number, _ in listing(disk)}
+        assert stored - unsure == alive - unsure
+        assert len(stored) >= lines // 2
+        for number in stored:
             assert read(disk, number) == random.Random(number).randbytes(30_000)
         assert not disk.warnings
         disk.close()

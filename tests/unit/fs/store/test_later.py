@@ -1,4 +1,4 @@
-"""A disk that later software wrote on is named, left as it is, and whole for that software."""
+"""Tests that a disk written by a newer release is reported and left untouched."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def volume(rig: Rig) -> bytes:
 
 
 def filled(patch: pytest.MonkeyPatch) -> Rig:
-    """Give a disk whose third fragment of five has a record of version 2."""
+    """Return a disk with five fragments, of which the third has record version 2."""
     rig = Rig()
     disk = rig.open()
     for number in range(1, 6):
@@ -101,9 +101,9 @@ def test_a_scrub_and_a_rebuild_leave_a_later_record_alone(monkeypatch: pytest.Mo
     running.rebuild()
     assert volume(rig) == before
     assert not running.usable
-    [said] = [one for one in running.complaints() if "takes no changes" in one]
-    assert "install the release" in said
-    assert "replace" not in said
+    [warning] = [text for text in running.complaints() if "accepts no changes" in text]
+    assert "install the release" in warning
+    assert "replace" not in warning
 
 
 def test_an_index_of_a_later_version_is_not_rebuilt() -> None:
@@ -111,7 +111,7 @@ def test_an_index_of_a_later_version_is_not_rebuilt() -> None:
     disk = rig.open()
     store(disk, make_put(1, noise(1)))
     disk.close()
-    rig.store.write([(index._NAMED, b"\x02")], sync=True)
+    rig.store.write([(index._FORMAT_KEY, b"\x02")], sync=True)
     kept = dict(rig.store.durable)
     with pytest.raises(Newer, match="fragment index is of version 2"):
         rig.open()
@@ -124,8 +124,8 @@ def test_the_other_disks_of_a_node_serve(tmp_path: Path, monkeypatch: pytest.Mon
         later.setattr(record, "RECORD_VERSION", 2)
         assert world.serve("a") == []
     shutil.rmtree(tmp_path / "a" / "index")
-    [said] = world.serve("a", "b")
-    assert said.startswith(f"disk {tmp_path}/a is not used: a fragment's record is of version 2")
+    [warning] = world.serve("a", "b")
+    assert warning.startswith(f"disk {tmp_path}/a is not used: a fragment's record is of version 2")
     assert {Path(disk.path).name for disk in world.ledger().read() or ()} == {"a", "b"}
     service = world.node("a")
     with pytest.raises(BaseExceptionGroup) as caught:

@@ -1,4 +1,4 @@
-"""Which disks a storage node takes for its own, and what it says of those it misses."""
+"""Tests which disks a storage node accepts, and how it reports missing ones."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def owned(disk_id: str, path: str, *, given_up: bool = False) -> OwnedDisk:
     return OwnedDisk(disk_id=disk_id, path=path, given_up=given_up)
 
 
-def test_only_a_known_disk_may_be_where_one_was():
+def test_only_a_listed_disk_is_accepted_at_a_listed_path():
     cases = {
-        # what the node had; what is there; which are refused; what is given up
+        # listed disks; probed disks; refused paths; abandoned disks
         "all there": (["a1", "b2"], ["a1", "b2"], "", ""),
         "new node": ([], ["a", "b"], "", ""),
         "one more": (["a1"], ["a1", "b"], "", ""),
@@ -41,10 +41,10 @@ def test_only_a_known_disk_may_be_where_one_was():
         "replaced, another missing": (["a1!", "b2"], ["a", "b"], "b", "1"),
         "an earlier version's": (["a", "b"], ["a1", "b"], "b", ""),
     }
-    for name, (had, there, refused, lost) in cases.items():
+    for name, (had, actual, refused, lost) in cases.items():
         verdict = judge(
             [owned(disk[1:2], disk[0], given_up="!" in disk) for disk in had],
-            [Sight(path=sight[0], disk_id=sight[1:]) for sight in there],
+            [Sight(path=probe[0], disk_id=probe[1:]) for probe in actual],
             served=bool(had),
             directory="/node",
         )
@@ -52,9 +52,9 @@ def test_only_a_known_disk_may_be_where_one_was():
         assert "".join(disk.disk_id for disk in verdict.lost) == lost, name
 
 
-def test_a_disk_that_gives_errors_is_not_given_up():
-    sights = [Sight(path="a", disk_id="1"), Sight(path="c", unusable="Input/output error")]
-    verdict = judge([owned("1", "a"), owned("2", "b")], sights, served=True, directory="/node")
+def test_a_disk_with_io_errors_is_not_abandoned():
+    probes = [Sight(path="a", disk_id="1"), Sight(path="c", unusable="Input/output error")]
+    verdict = judge([owned("1", "a"), owned("2", "b")], probes, served=True, directory="/node")
     assert verdict.refused == {"c": "Input/output error"}
     assert not verdict.lost
 
@@ -85,20 +85,20 @@ class Node1(World):
         )  # fmt: skip
 
     def serve(self, *names: str, missing: str = "") -> list[str]:
-        """Put a fragment; give the warnings. With `missing` that disk comes back meanwhile."""
+        """Put a fragment and return the warnings; remount the disk `missing` meanwhile."""
         service = self.node(*names)
-        said: list[str] = []
+        warnings: list[str] = []
 
         async def main() -> None:
             async with trio.open_nursery() as nursery:
                 await nursery.start(service.run)
                 await service.handlers["store.put"](None, fragment(1), b"x")  # type: ignore[arg-type, misc]
-                said.extend(service.stat().warnings)
+                warnings.extend(service.stat().warnings)
                 if missing:
                     (self.path / missing).rmdir()
                     (self.path / "away").rename(self.path / missing)
                     with trio.fail_after(20):
-                        while service.stat().warnings:  # noqa: ASYNC110 - a state of others
+                        while service.stat().warnings:  # noqa: ASYNC110 - no event to wait for
                             await trio.sleep(0.05)
                 nursery.cancel_scope.cancel()
 
@@ -106,13 +106,11 @@ class Node1(World):
             trio.run(main)
         except BaseExceptionGroup as group:
             raise cause_of(group) or group from None
-        return said
+        return warnings
 
 
 @pytest.mark.parametrize("listed", [True, False], ids=["listed", "of an earlier version"])
-def test_an_empty_directory_is_refused_where_a_disk_was_until_it_is_given_up(
-    tmp_path: Path, *, listed: bool
-):
+def test_an_empty_directory_is_refused_until_the_disk_is_replaced(tmp_path: Path, *, listed: bool):
     world = Node1(tmp_path)
     assert world.serve("disk") == []
     [disk] = world.ledger().read() or ()
@@ -120,8 +118,8 @@ def test_an_empty_directory_is_refused_where_a_disk_was_until_it_is_given_up(
     shutil.rmtree(tmp_path / "disk")
     if not listed:
         (tmp_path / FILE_NAME).unlink()
-    for there in ("nothing is in its place", "an empty directory is in its place"):
-        with pytest.raises(Refused, match=there) as caught:
+    for actual in ("nothing is in its place", "an empty directory is in its place"):
+        with pytest.raises(Refused, match=actual) as caught:
             world.serve("disk")
         assert f"--dir {tmp_path} --disk {tmp_path}/disk" in str(caught.value)
         assert (disk.disk_id in str(caught.value)) == listed
@@ -134,18 +132,18 @@ def test_an_empty_directory_is_refused_where_a_disk_was_until_it_is_given_up(
     assert not new.given_up
 
 
-def test_the_other_disks_serve_and_a_disk_that_comes_back_is_taken(tmp_path: Path, monkeypatch):
+def test_the_other_disks_serve_and_a_remounted_disk_is_opened(tmp_path: Path, monkeypatch):
     monkeypatch.setattr("cfs.fs.store.service.LOOK_S", 0.05)
     world = Node1(tmp_path)
     assert world.serve("a", "b") == []
     (tmp_path / "b").rename(tmp_path / "away")
     (tmp_path / "b").mkdir()
-    [said] = world.serve("a", "b", missing="b")
-    assert f"disk {tmp_path}/b (id " in said
+    [warning] = world.serve("a", "b", missing="b")
+    assert f"disk {tmp_path}/b (id " in warning
     assert world.serve("a", "b") == []
 
 
-def test_what_a_lost_disk_held_is_noted_as_lost(tmp_path: Path):
+def test_removing_a_disk_records_its_fragments_as_lost(tmp_path: Path):
     world = Node1(tmp_path)
     world.serve("a", "b")
     service = world.node("a")  # b is configured no more

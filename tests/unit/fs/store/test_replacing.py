@@ -1,4 +1,4 @@
-"""Who may replace a fragment that lies on this node."""
+"""Tests when another storage node may overwrite a local fragment."""
 
 from __future__ import annotations
 
@@ -30,23 +30,23 @@ class Map:
 
 
 class Leader:
-    """The root leader: `told` is what it says, an error or a node."""
+    """A fake root leader that reports `repairer`, or raises it if it is an error."""
 
-    def __init__(self, told):
-        self.told = told
+    def __init__(self, repairer):
+        self.repairer = repairer
         self.asked = []
 
     async def ask(self, method, request, *, timeout_s):
         assert (method, timeout_s > 0) == ("root.map", True)
         self.asked.append(request.repairing)
-        if isinstance(self.told, Exception):
-            raise self.told
-        return root.GetMapReply(map=None, repairer=self.told)
+        if isinstance(self.repairer, Exception):
+            raise self.repairer
+        return root.GetMapReply(map=None, repairer=self.repairer)
 
 
-def judge(disk, told):
-    """Ask whether storage1 may replace the fragment; give what the leader was asked."""
-    leader = Leader(told)
+def judge(disk, repairer):
+    """Check whether storage1 may replace the fragment; return the segments queried."""
+    leader = Leader(repairer)
     check = Replacements(leader=leader, cluster_map=Map, threads=Threads()).check
     trio.run(check, disk, segment_of(1), 0, "storage1")
     return leader.asked
@@ -59,22 +59,22 @@ def stored():
     return rig, disk
 
 
-def test_sound_bytes_go_only_where_the_root_leader_asked_for_it():
+def test_an_intact_fragment_is_replaced_only_by_the_assigned_repairer():
     _, disk = stored()
     assert judge(disk, 4) == [segment_of(1)]
-    for nobody_or_another in (0, 5):
+    for other in (0, 5):
         with pytest.raises(Refused):
-            judge(disk, nobody_or_another)
+            judge(disk, other)
     with pytest.raises(Unavailable):
         judge(disk, Unavailable("no leader"))
 
 
-def test_a_leader_of_an_older_version_cannot_say():
+def test_replacement_is_allowed_under_an_older_root_leader():
     _, disk = stored()
     judge(disk, root.NOT_TOLD)
 
 
-def test_what_is_damaged_or_missing_here_may_be_written_by_any_storage_node():
+def test_any_storage_node_may_write_a_damaged_or_missing_fragment():
     rig, disk = stored()
     rig.directory.flip("00000001.volume", 64 + 16 + 70_000)
     assert judge(disk, 0) == []

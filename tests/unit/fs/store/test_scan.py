@@ -1,4 +1,4 @@
-"""Scanning a volume: what is found tiles it, whatever was damaged or punched."""
+"""Tests that a volume scan covers every byte despite damage and holes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def build(chance: random.Random, count: int) -> tuple[bytearray, list[tuple[int,
 
 @settings(deadline=None, max_examples=60)
 @given(seed=st.integers(0, 1 << 32), verify=st.booleans())
-def test_damage_hides_only_what_it_hits(*, seed: int, verify: bool):
+def test_damage_hides_only_the_affected_records(*, seed: int, verify: bool):
     chance = random.Random(seed)
     data, records = build(chance, 8)
     hit: set[int] = set()
@@ -69,8 +69,8 @@ def test_damage_hides_only_what_it_hits(*, seed: int, verify: bool):
         assert event.offset == at
         at += event.record.span if isinstance(event, Found) else event.length
     assert len(data) <= at < len(data) + ALIGNMENT
-    found = {e.offset for e in events if isinstance(e, Found)}
-    assert found == {
+    offsets = {e.offset for e in events if isinstance(e, Found)}
+    assert offsets == {
         offset
         for offset, record in records
         if offset not in hit | punched and offset + record.length <= len(data)

@@ -43,7 +43,7 @@ CLUSTER = b"cluster-id-16byt"
 
 
 class World:
-    """Ports of a storage node."""
+    """The fake threads, clock, entropy and cluster map of a storage node."""
 
     def __init__(self, *, real: bool = False, members: tuple[int, ...] = (1,)) -> None:
         self.real = real
@@ -210,7 +210,7 @@ def test_impossible_requests_are_malformed():
     serve(service, body)
 
 
-def test_a_failing_disk_is_named_and_the_other_goes_on():
+def test_a_failing_disk_is_reported_and_the_other_keeps_serving():
     rigs = [Rig(), Rig()]
     service = World().service(memory_place(rigs[0], "bad"), memory_place(rigs[1], "good"))
 
@@ -245,7 +245,7 @@ def test_a_disk_that_does_not_open_is_left_out():
     serve(service, body)
 
 
-def test_a_full_node_says_so_at_once_and_recovers_by_deleting():
+def test_a_full_node_reports_it_immediately_and_recovers_by_deleting():
     rig = Rig(capacity=16 << 20)
     service = World().service(memory_place(rig), reserve=2 << 20)
 
@@ -280,7 +280,8 @@ def test_concurrent_puts_share_syncs():
             for number in range(1, 101):
                 nursery.start_soon(call, "put", fragment(number), b"x" * 100)
         assert service.stat().fragments == 100
-        assert rig.directory.calls - before < 100 * 2 + 60  # room is asked for each, no sync is
+        # a free space check per put, but no sync
+        assert rig.directory.calls - before < 100 * 2 + 60
 
     serve(service, body)
 
@@ -291,11 +292,11 @@ def test_dedupe_entries_are_found_and_die_with_their_segment():
     async def body(call):
         await call("publish", PublishChunks(refs=tuple(ref(c, 1 + c % 2) for c in range(20))))
         ids = tuple(ref(c, 1).chunk_id for c in range(21))
-        found = (await call("find", FindChunks(chunk_ids=ids))).refs
-        assert found == (*(ref(c, 1 + c % 2) for c in range(20)), None)
+        refs = (await call("find", FindChunks(chunk_ids=ids))).refs
+        assert refs == (*(ref(c, 1 + c % 2) for c in range(20)), None)
         await call("delete", DeleteSegments(segments=(segment_of(1),), round_number=1))
-        found = (await call("find", FindChunks(chunk_ids=ids))).refs
-        assert [r is not None for r in found] == [c % 2 == 1 for c in range(20)] + [False]
+        refs = (await call("find", FindChunks(chunk_ids=ids))).refs
+        assert [r is not None for r in refs] == [c % 2 == 1 for c in range(20)] + [False]
 
     serve(service, body)
 

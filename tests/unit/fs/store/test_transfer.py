@@ -1,4 +1,4 @@
-"""A storage node's part in moves: pages of groups, fetching, proofs, what may be dropped."""
+"""Tests a storage node's part in moves: listing, fetching, fencing and dropping."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Node:
 
 
 class World:
-    """Three nodes that hold one group after another."""
+    """Four storage nodes, of which three hold every placement group."""
 
     def __init__(self) -> None:
         self.map = ClusterMap(
@@ -80,10 +80,10 @@ class World:
         if node in self.down:
             raise Unavailable("down")
         disk = self.nodes[node].disk
-        found = disk.find(request.segment, request.index)
-        if found is None:
+        located = disk.find(request.segment, request.index)
+        if located is None:
             raise NotFound("not here")
-        return None, disk.read(request.segment, request.index, 0, found[1].payload_length)[1]
+        return None, disk.read(request.segment, request.index, 0, located[1].payload_length)[1]
 
     async def store(self, number: int, *, without: int = -1) -> None:
         for index, fragment in enumerate(erasure.encode(CONTENT, PROFILE)):
@@ -134,7 +134,7 @@ def test_a_fragment_is_copied_from_its_holder_or_rebuilt_and_read_back() -> None
     play(story)
 
 
-def test_what_may_come_back_is_told_from_what_is_lost() -> None:
+def test_a_transient_fetch_error_is_distinguished_from_data_loss() -> None:
     async def story(world: World) -> None:
         await world.store(1, without=0)
         world.down = {2}
@@ -150,13 +150,13 @@ def test_what_may_come_back_is_told_from_what_is_lost() -> None:
     play(story)
 
 
-def test_only_what_is_proven_and_foreign_is_dropped() -> None:
+def test_only_verified_fragments_of_other_groups_are_dropped() -> None:
     async def story(world: World) -> None:
         await world.store(1)
         old = world.nodes[1]
-        found = old.disk.find(segment_of(1), 0)
-        assert found is not None
-        digest = transfer.digest_of(found[1])
+        located = old.disk.find(segment_of(1), 0)
+        assert located is not None
+        digest = transfer.digest_of(located[1])
         proof = Proof(segment=segment_of(1), index=0, digest=digest)
         with pytest.raises(Refused, match="member"):
             await old.ask("store.drop", DropFragments(proofs=(proof,)))
@@ -211,7 +211,7 @@ def test_pages_go_through_every_fragment_of_a_group_once(monkeypatch: pytest.Mon
     play(story)
 
 
-def test_a_seal_waits_for_what_was_admitted_before() -> None:
+def test_a_fence_waits_for_earlier_puts() -> None:
     async def story(world: World) -> None:
         node = world.nodes[1]
         await world.store(1)

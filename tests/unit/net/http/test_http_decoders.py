@@ -1,4 +1,4 @@
-"""Whatever a peer sends as a head or a body is read, or refused as a bad request, and soon."""
+"""Fuzzes the HTTP parsers: any input is parsed or refused quickly."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CHUNKS = b"3;x=y\r\none\r\n4\r\n\ntwo\r\n0\r\nafter: all\r\n\r\n"
 
 
 class Sent:
-    """A stream whose peer has sent all, in pieces of one size."""
+    """A fake stream that returns fixed data in pieces of one size."""
 
     def __init__(self, data: bytes, step: int) -> None:
         self._rest, self._step = memoryview(data), step
@@ -39,14 +39,14 @@ class Sent:
 )
 @example(BEGIN + f"content-length: {DIGITS}\r\n\r\n".encode())
 @example(b"GET http://[/ HTTP/1.0\r\n\r\n")
-def test_heads(data: bytes) -> None:
+def test_fuzzed_headers_parse_or_raise_bad_request(data: bytes) -> None:
     with suppress(BadRequest):
         head.parse(bytearray(data))
 
 
 @pytest.mark.parametrize("end", [b"\0", b"\v", b"\f", b"\r", b"\rx", b"x", b""])
 @pytest.mark.parametrize("run", [b" ", b"\t", b"a ", b"\r\n ", b"\r\nx:"])
-def test_long_heads_take_no_time(run: bytes, end: bytes) -> None:
+def test_long_headers_parse_quickly(run: bytes, end: bytes) -> None:
     data = BEGIN + b"x:" + run * (30_000 // len(run)) + end + b"\r\n\r\n"
     with quickly(), suppress(BadRequest):
         head.parse(bytearray(data))
@@ -58,7 +58,7 @@ def test_long_heads_take_no_time(run: bytes, end: bytes) -> None:
 @example(b"f" * 15 + b"\r\nshort", 7)
 @example(b"1" + b" " * 100_000, 9999)
 @example(b"0\r\n" + b"a: b\r\n" * 1000, 9999)
-def test_bodies_in_chunks(data: bytes, step: int) -> None:
+def test_fuzzed_chunked_bodies_parse_or_raise_bad_request(data: bytes, step: int) -> None:
     async def read() -> bytes | None:
         body = StreamBody(head.parse(bytearray(CHUNKED)), Sent(data, step), bytearray())
         with suppress(BadRequest):
@@ -66,5 +66,5 @@ def test_bodies_in_chunks(data: bytes, step: int) -> None:
         return None
 
     with quickly():
-        found = trio.run(read)
-    assert found == b"one\ntwo" if data == CHUNKS else len(found or b"") < len(data) + 1
+        content = trio.run(read)
+    assert content == b"one\ntwo" if data == CHUNKS else len(content or b"") < len(data) + 1

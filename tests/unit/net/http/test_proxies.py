@@ -21,8 +21,8 @@ def resolved(peer: str, addresses: str, protocols: str) -> tuple[str, bool]:
         id="1", method="GET", path="/", query="", headers=headers, body=UNUSED, peer=peer,
         secure=False,
     )  # fmt: skip
-    found = PROXIES.resolve(request)
-    return found.peer, found.secure
+    client = PROXIES.resolve(request)
+    return client.peer, client.secure
 
 
 @pytest.mark.parametrize(
@@ -55,9 +55,9 @@ def test_an_unreadable_address_is_not_taken_for_the_proxy() -> None:
     ],
 )  # fmt: skip
 def test_chunk_lines_end_with_crlf(chunks: bytes) -> None:
-    found = head.parse(
+    request_head = head.parse(
         bytearray(b"PUT / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n")
     )
-    assert found is not None
+    assert request_head is not None
     with pytest.raises(BadRequest, match="CRLF"):
-        trio.run(StreamBody(found, UNUSED, bytearray(chunks)).read, 100)
+        trio.run(StreamBody(request_head, UNUSED, bytearray(chunks)).read, 100)

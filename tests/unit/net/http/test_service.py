@@ -1,4 +1,4 @@
-"""The HTTP service on loopback: requests in turn, bodies, bounds, its end."""
+"""Tests the HTTP server on loopback: keep-alive, bodies, limits and shutdown."""
 
 import http.client
 import socket
@@ -18,12 +18,12 @@ from cfs.net.http.service import Service
 from cfs.net.tls import RECORD_BYTES
 
 HOST = "127.0.0.1"
-UNDER_WAY = threading.Event()
-"""Somebody waits for `/slow`."""
+SLOW_STARTED = threading.Event()
+"""Set once a request for `/slow` is being handled."""
 
 
 async def echo(request):
-    """Answer with the body, or as the path says."""
+    """Echo the request body, or run the special behaviour that the path selects."""
     if request.path == "/fail":
         raise ZeroDivisionError
     if request.path == "/refuse":
@@ -34,7 +34,7 @@ async def echo(request):
         length = {"/pieces": None, "/known": 6, "/broken": 9}[request.path]
         return Response(body=pieces(request.path), length=length)
     if request.path == "/slow":
-        UNDER_WAY.set()
+        SLOW_STARTED.set()
         await trio.sleep(0.05)
     body = await request.body.read(1 << 20)
     return Response(headers={"x-query": request.query, "x-id": request.id}, body=body)
@@ -49,7 +49,7 @@ async def pieces(path):
 
 
 def serve(story, **options):
-    """Run `story(port)` in a thread beside a service, or await it when it is async."""
+    """Start an HTTP server and await `story(service, port)`."""
 
     async def main():
         with trio.fail_after(20):
@@ -71,7 +71,7 @@ def threaded(function):
 
 
 def exchange(port, data, *, finish=True):
-    """Send bytes; give all that comes back until the end."""
+    """Send raw bytes and return everything received until the connection closes."""
     with socket.create_connection((HOST, port), timeout=10) as sock:
         sock.sendall(data)
         if finish:
@@ -79,7 +79,7 @@ def exchange(port, data, *, finish=True):
         return b"".join(iter(lambda: sock.recv(65536), b""))
 
 
-def test_the_work_of_an_answer_outlasts_its_peer() -> None:
+def test_response_work_finishes_after_the_peer_disconnects() -> None:
     async def main() -> None:
         left, done = trio.Event(), trio.Event()
 
@@ -111,7 +111,7 @@ def test_the_work_of_an_answer_outlasts_its_peer() -> None:
     trio.run(main)
 
 
-def test_requests_of_one_connection_are_answered_in_turn():
+def test_one_connection_serves_several_requests():
     def story(port):
         client = http.client.HTTPConnection(HOST, port, timeout=10)
         ids = set()
@@ -132,7 +132,7 @@ def test_requests_of_one_connection_are_answered_in_turn():
     serve(threaded(story))
 
 
-def test_bodies_in_chunks_and_requests_sent_ahead():
+def test_chunked_bodies_and_pipelined_requests():
     def story(port):
         chunks = b"POST / HTTP/1.1\r\nhost: x\r\ntransfer-encoding: chunked\r\n\r\n"
         chunks += b"5;why=not\r\nhello\r\n" + b"A\r\n, everyone\r\n0\r\ntrailer: is dropped\r\n\r\n"
@@ -165,7 +165,7 @@ def test_bodies_in_chunks_and_requests_sent_ahead():
         (b"GET /refuse HTTP/1.1\r\nhost: x\r\n\r\n", 418),
     ],
 )  # fmt: skip
-def test_what_is_no_request_is_refused_by_status(sent, status):
+def test_invalid_requests_get_an_error_status(sent, status):
     serve(threaded(lambda port: check_status(exchange(port, sent), status)))
 
 
@@ -173,7 +173,7 @@ def check_status(got, status):
     assert got.startswith(b"HTTP/1.1 %d " % status), got
 
 
-def test_a_body_that_nobody_reads_does_not_cost_the_answer():
+def test_an_unread_body_does_not_lose_the_response():
     def story(port):
         client = http.client.HTTPConnection(HOST, port, timeout=10)
         for size, kept in ((1000, True), (8 << 20, False)):
@@ -185,7 +185,7 @@ def test_a_body_that_nobody_reads_does_not_cost_the_answer():
     serve(threaded(story))
 
 
-def test_who_expects_to_be_told_to_continue_is_told_for_an_empty_body_too() -> None:
+def test_100_continue_is_sent_for_an_empty_body() -> None:
     head = b"PUT / HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 0\r\n\r\n"
 
     def story(port: int) -> None:
@@ -198,7 +198,7 @@ def test_who_expects_to_be_told_to_continue_is_told_for_an_empty_body_too() -> N
     serve(threaded(story))
 
 
-def test_who_expects_to_be_told_to_continue_is_told_when_the_body_is_wanted():
+def test_100_continue_is_sent_only_when_the_body_is_read():
     head = b"PUT %s HTTP/1.1\r\nhost: x\r\nexpect: 100-continue\r\ncontent-length: 3\r\n\r\n"
 
     def story(port):
@@ -215,7 +215,7 @@ def test_who_expects_to_be_told_to_continue_is_told_when_the_body_is_wanted():
     serve(threaded(story))
 
 
-def test_an_answer_that_breaks_off_is_not_taken_for_whole():
+def test_a_failed_response_body_is_visibly_incomplete():
     def story(port):
         client = http.client.HTTPConnection(HOST, port, timeout=10)
         client.request("GET", "/broken")
@@ -225,7 +225,7 @@ def test_an_answer_that_breaks_off_is_not_taken_for_whole():
     serve(threaded(story))
 
 
-def test_slow_peers_are_given_up(monkeypatch):
+def test_slow_peers_time_out(monkeypatch):
     monkeypatch.setattr(connection, "HEAD_S", 0.05)
     monkeypatch.setattr(stream, "STALL_S", 0.05)
 
@@ -237,7 +237,7 @@ def test_slow_peers_are_given_up(monkeypatch):
     serve(threaded(story))
 
 
-def test_idle_connections_make_room_for_new_ones():
+def test_idle_connections_are_evicted_at_the_limit():
     def story(port):
         clients = [http.client.HTTPConnection(HOST, port, timeout=10) for _ in range(5)]
         for client in clients:
@@ -247,17 +247,17 @@ def test_idle_connections_make_room_for_new_ones():
     serve(threaded(story), connections_max=2)
 
 
-def test_stopping_answers_what_was_asked():
+def test_stop_finishes_requests_in_flight():
     async def story(service, port):
         answers = []
 
-        def ask():
+        def request_slow():
             answers.append(exchange(port, b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n", finish=False))
 
         async with trio.open_nursery() as nursery:
             idle = await trio.open_tcp_stream(HOST, port)
-            nursery.start_soon(trio.to_thread.run_sync, ask)
-            await trio.to_thread.run_sync(UNDER_WAY.wait, 10)
+            nursery.start_soon(trio.to_thread.run_sync, request_slow)
+            await trio.to_thread.run_sync(SLOW_STARTED.wait, 10)
             await service.stop()
             assert await idle.receive_some() == b""
         check_status(answers[0], 200)
@@ -267,7 +267,7 @@ def test_stopping_answers_what_was_asked():
     serve(story)
 
 
-def test_an_address_in_use_is_named():
+def test_a_bind_error_names_the_address():
     async def story(_service, port):
         with pytest.raises(Unavailable, match=f"cannot listen on {HOST}:{port}"):
             await Service(echo, name="second").run(HOST, port)
@@ -277,7 +277,7 @@ def test_an_address_in_use_is_named():
 
 @pytest.fixture
 def contexts(tmp_path: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """A server's, and that of a client who trusts it."""
+    """Return a server TLS context and a client context that trusts it."""
     authority = Authority.create(bytes(16), now_s=int(time.time()))
     key = new_key()
     issued = authority.issue(make_request(key), role="meta", name="m", now_s=int(time.time()))
@@ -305,7 +305,7 @@ def test_https(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_the_records_that_have_come_are_read_at_once(
+def test_available_tls_records_are_read_in_one_call(
     contexts: tuple[ssl.SSLContext, ssl.SSLContext], *, leaves: bool
 ) -> None:
     sent = bytes(range(256)) * (3 * RECORD_BYTES // 256)
@@ -320,14 +320,14 @@ def test_the_records_that_have_come_are_read_at_once(
             reader = stream.Stream(await stream.secured(ours, contexts[0]))
         if leaves:
             peer.shutdown(socket.SHUT_WR)
-        room = memoryview(bytearray(2 * len(sent)))
+        buffer = memoryview(bytearray(2 * len(sent)))
         first = RECORD_BYTES + 100
-        assert await reader.receive_into(room[:first]) == first
-        count = await reader.receive_into(room[first:])  # the rest of a record is a short one
-        count += await reader.receive_into(room[first + count :])
-        assert room[: first + count] == sent
+        assert await reader.receive_into(buffer[:first]) == first
+        count = await reader.receive_into(buffer[first:])  # the rest of a record is a short one
+        count += await reader.receive_into(buffer[first + count :])
+        assert buffer[: first + count] == sent
         if leaves:
-            assert await reader.receive_into(room) == 0
+            assert await reader.receive_into(buffer) == 0
         reader.close()
 
     with peer:
