@@ -19,6 +19,8 @@ from typing import Any
 from typer._completion_classes import completion_init
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
+from cfs.cli.sections import SectionedGroup
+
 VARIABLE = "_CFS_COMPLETE"
 """The environment variable through which a shell requests completions."""
 HELP = ("-h", "--help")
@@ -95,7 +97,7 @@ def _command(name: str, index: dict[str, Any]) -> TyperCommand | TyperGroup:
     children: dict[str, Any] = {
         word: _command(f"{name} {word}", index) for word in words["commands"]
     }
-    return TyperGroup(
+    return SectionedGroup(
         name=own, params=params, help=words["help"], commands=children, no_args_is_help=True,
         context_settings=SETTINGS,
     )  # fmt: skip

@@ -22,6 +22,7 @@ from cfs.cli import completion
 from cfs.cli.examples import add_examples
 from cfs.cli.output.report import for_programs, report_failure
 from cfs.cli.output.screen import guard
+from cfs.cli.sections import SectionedGroup
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
 
 EXIT_UNANSWERED = 4
@@ -48,6 +49,7 @@ def tree(word: str = "") -> typer.Typer:
     """Build the command tree with only the command `word`, or all commands if it is unknown."""
     app = typer.Typer(
         name="cfs",
+        cls=SectionedGroup,
         help="A distributed POSIX file system: coherent, encrypted, erasure-coded.",
         no_args_is_help=True,
         pretty_exceptions_enable=False,

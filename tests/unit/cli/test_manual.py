@@ -12,6 +12,7 @@ from cfs.cli import completion, reference
 from cfs.cli.examples import LINES, examples_of
 from cfs.cli.main import GROUPS, tree
 from cfs.cli.manual import _walk, pages
+from cfs.cli.sections import SECTIONS
 
 TOP = Path(__file__).parents[3]
 
@@ -109,6 +110,15 @@ def test_the_fast_help_listing_matches_the_full_command_tree(line, capsys):
         shown.append(capsys.readouterr().out)
     assert shown[0] == shown[1]
     assert len(shown[0]) > 500
+
+
+@pytest.mark.parametrize("group", SECTIONS)
+def test_help_lists_every_command_in_its_section(group):
+    output = CliRunner().invoke(tree(), ["--help"] if group == "cfs" else [group, "--help"]).stdout
+    listed = re.findall(r"^(?:╭─ |│ )(\w[\w-]*)", output, re.MULTILINE)
+    sections = SECTIONS[group].items()
+    expected = [word for title, names in sections for word in (title.split()[0], *names)]
+    assert listed == ["Options", *expected]
 
 
 def test_help_ends_with_examples():

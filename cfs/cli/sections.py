@@ -1,0 +1,38 @@
+"""Divides long command listings in `--help` into sections, with the common commands first."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from typer.core import TyperCommand, TyperGroup
+
+SECTIONS = {
+    "cfs": {
+        "Common commands": ("status", "mount", "umount", "up", "down"),
+        "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
+        "Cluster administration": ("cluster", "node", "admin", "key", "s3"),
+        "Replication and disaster recovery": ("site", "failover", "failback"),
+        "System": ("serve", "remount", "install-system-files", "mount-helper", "debug"),
+    },
+}
+"""The section titles and their commands, in display order, by the name of the command group."""
+
+
+class SectionedGroup(TyperGroup):
+    """A command group whose help follows `SECTIONS`, if the group is listed there."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the command names in display order, with unlisted commands last."""
+        rank = {name: index for index, name in enumerate(self._titles())}
+        return sorted(super().list_commands(ctx), key=lambda name: rank.get(name, len(rank)))
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        """Print the group's help with one panel per section."""
+        for name, title in self._titles().items():
+            if isinstance(command := self.commands.get(name), TyperCommand | TyperGroup):
+                command.rich_help_panel = title
+        super().format_help(ctx, formatter)
+
+    def _titles(self) -> dict[str, str]:
+        sections = SECTIONS.get(self.name or "", {})
+        return {name: title for title, names in sections.items() for name in names}
