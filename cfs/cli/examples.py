@@ -1,135 +1,318 @@
-"""An example for every command: at the end of its `--help` and on its manual page.
+"""Commented examples for every command, shown in `--help` and in the man pages.
 
-A line belongs to the command it begins with; a command may have several. A test types them all.
+Each example is a comment line followed by a command line. A test parses every command line.
 """
 
 from __future__ import annotations
 
+import inspect
+import re
+
 import typer
 
-LINES = """
+_TEXT = """
+# Back up to a directory on another disk
+cfs admin backup /mnt/elsewhere/cfs
+# Back up to S3, at up to 50 MiB/s
 cfs admin backup s3://backups/cfs --max-rate 50M
+# Show the last 200 events
+cfs admin events -n 200
+# Print events as they happen
 cfs admin events --follow
+# List open findings and the files at risk
 cfs admin findings --files
+# Check without changing anything
+cfs admin fsck
+# Also make the repairs that are safe
 cfs admin fsck --repair
+# Follow job 12
 cfs admin job attach 12
+# Follow your own clone or restore, without admin rights
+cfs admin job attach 12 --on /cfs/home/ann
+# Cancel job 12
 cfs admin job cancel 12
+# Pause job 12
 cfs admin job pause 12
+# Limit job 12 to 50 MiB/s
 cfs admin job rate 12 50M
+# Remove the limit
+cfs admin job rate 12 none
+# Resume job 12
 cfs admin job resume 12
+# Watch the running jobs
 cfs admin jobs --watch
-cfs admin node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /srv/d/disk
+# Include finished jobs
+cfs admin jobs --all
+# Print the commands to run on a new storage machine
+cfs admin node add d-disk
+# Move all data off b-disk
 cfs admin node drain b-disk
+# Show how much data each node stores
 cfs admin node list
+# Remove b-disk after draining it
 cfs admin node remove b-disk
+# Preview the effect of a new failure domain
 cfs admin node set b-disk --domain zone1/rack2/b --dry-run
+# Survive two failures; needs six failure domains
 cfs admin profile set 4+2
+# Print the profile as DATA+PARITY
 cfs admin profile show
+# Show how much data would move
 cfs admin rebalance --dry-run
+# Rebalance in the background, at up to 100 MiB/s
+cfs admin rebalance --max-rate 100M --detach
+# Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
+# Verify and repair the entire cluster
+cfs admin scrub
+# Check one node without repairing it
+cfs admin scrub --node b-disk --report
+# Check one directory tree thoroughly
 cfs admin scrub /cfs/home/ann --deep
+# Let repairs use up to 200 MiB/s
 cfs admin set repair_rate 200M
+# Wait an hour before rebuilding the data of an offline node
+cfs admin set grace_s 1h
+# List the settings and their meanings
 cfs admin settings
+# Watch the load until Ctrl-C
 cfs admin top --watch
+# Raise the feature level after upgrading every machine
 cfs admin upgrade finish
+# List the nodes and mounts that still run the old release
 cfs admin upgrade status
+# Create a writable copy
 cfs clone /cfs/data /cfs/data-copy
+# Create a consistent copy from a snapshot
+cfs clone /cfs/data/.snapshots/nightly /cfs/data-test
+# Create a cluster on its first machine
 cfs cluster init --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin --host a.example --port 7001
+# Create a secondary site from an invitation
+cfs cluster init --dir /var/lib/cfs/meta --host x.example --port 7001 --name site-b --follow invite
+# Rotate the CA while all nodes are up
 cfs cluster rotate-ca
+# Write the archive to /tmp
 cfs debug bundle --out /tmp/cfs-debug.tar.gz
+# Stop the cluster that was started from this directory
 cfs down
+# Stop the cluster in another state directory
+cfs down --state /srv/demo
+# Find out why a file is slow
 cfs explain /cfs/home/ann/thesis
+# Preview the merge
 cfs failback --dry-run
+# Merge, and switch the roles back
 cfs failback
+# Treat each directory in /projects as unrelated to the others
 cfs failback --independent /projects
+# Switch roles while both sites are up
 cfs failover site-b
+# Promote site-b after losing the primary; run this at site-b
+cfs failover site-b --accept-loss
+# Install or update the files
 cfs install-system-files
+# Uninstall them
+cfs install-system-files --remove
+# Recover the key from three shares
 cfs key combine ann.share bob.share eve.share --out /var/lib/cfs/meta/master.key
+# Rotate the master key; save the new one afterwards
 cfs key replace-master
+# Use a new key for new data
 cfs key rotate
+# Also re-encrypt existing data, at up to 50 MiB/s
 cfs key rotate --reseal --max-rate 50M
+# Create five shares, any three of which recover the key
 cfs key split --dir /var/lib/cfs/meta --keepers 5 --threshold 3 --out /root/shares
+# Mount the entire file system
 cfs mount /cfs
+# Mount one directory, read-only
 cfs mount /mnt/photos --subdir /photos --read-only
+# Mount with options in fstab syntax
 cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
+# Join as a server and start its services; paste the token when prompted
 cfs node join --token-file - --dir /var/lib/cfs --name b --host b.example --disk /srv/cfs --start
+# Join as a client only
+cfs node join --token-file token.txt --dir /var/lib/cfs/client --name laptop
+# Show the members and when their certificates expire
 cfs node list
+# Respond to the theft of a client machine
 cfs node lost b-client
+# Transfer a node's files to the user cfs
 cfs node own --dir /var/lib/cfs/storage
+# Also transfer a disk that was added later
 cfs node own --dir /var/lib/cfs/storage --disk /srv/cfs2
+# Readmit a storage node that was offline for months
 cfs node readmit --dir /var/lib/cfs/admin --name b-disk --role storage
+# Rebuild this machine's stopped metadata node
 cfs node rebuild-meta --dir /var/lib/cfs/meta
+# Recreate /var/lib/cfs/admin
 cfs node recover-admin --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin
+# Show which log entries the survivor has
+cfs node recover-meta --dir /var/lib/cfs/meta
+# Make it the only voter
 cfs node recover-meta --dir /var/lib/cfs/meta --accept-loss
+# Use the new disk that is mounted at /srv/cfs
 cfs node replace-disk --dir /var/lib/cfs/storage --disk /srv/cfs
+# Retire a client
 cfs node revoke --name b-client
+# Create a token for a server that also mounts
 cfs node token --role meta,storage,client
+# Create a token for a read-only client, valid for a day
+cfs node token --role reader --valid-hours 24
+# List the unused tokens
+cfs node tokens
+# Revoke all of them
 cfs node tokens --revoke all
+# Verify the usage counters
 cfs quota check
+# List all quotas
 cfs quota list
+# List the directory quotas at, above and below /cfs/home
 cfs quota list /cfs/home
+# Remove a directory's quota
 cfs quota remove /cfs/home/ann
+# Remove a user's quota
+cfs quota remove --user ann
+# Allow 10 GiB, but more than 8 GiB for only a week
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
+# Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Switch a mount to the newly installed release
 cfs remount /cfs
+# Create a bucket that ann owns
 cfs s3 bucket create photos --user ann
-cfs s3 ca
+# List mapped and public buckets
 cfs s3 bucket list
+# Remove a bucket's mapping and public access
 cfs s3 bucket remove talks
+# Publish a directory for anonymous reading
 cfs s3 bucket set talks --path /cfs/home/ann/talks --public
+# Require an access key again
+cfs s3 bucket set talks --private
+# Print the certificates, to save as a client's CA bundle
+cfs s3 ca
+# Show the current default
+cfs s3 defaults
+# Make new buckets private
 cfs s3 defaults --private
+# Create a key with all of ann's permissions
 cfs s3 key create --user ann
+# Create a key for one bucket only
 cfs s3 key create --user backup --write archive
+# List the keys and their users
 cfs s3 key list
+# Revoke a leaked key
 cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
+# Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
+# Serve HTTPS with virtual-hosted buckets
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 :443 --https --domain s3.example
+# Serve behind a load balancer
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 :9000 --trusted-proxy 10.0.0.0/24
+# Run the node without systemd
 cfs serve meta --dir /var/lib/cfs/meta
-cfs serve storage --dir /var/lib/cfs/storage
+# Run the node, with Prometheus metrics on port 9311
+cfs serve storage --dir /var/lib/cfs/storage --metrics :9311
+# Use the old primary's version of a file
 cfs site apply /shop/orders.db
+# List the conflicts after a failback
 cfs site conflicts
+# Keep the live version of a file
 cfs site discard /home/ann/notes.txt
+# Stop replicating to site-b
 cfs site forget site-b
+# Invite a new site named site-b
 cfs site invite site-b
+# Show which site is the primary
 cfs site list
+# Pause replication during network maintenance
 cfs site pause
+# Resume replication afterwards
 cfs site resume
+# Check how far the secondary is behind
 cfs site status
+# Limit replication to 20 MiB/s
 cfs site throttle 20M
+# Remove this site's limit
+cfs site throttle none
+# Snapshot the entire file system
+cfs snapshot create nightly
+# Snapshot one directory tree
 cfs snapshot create before-upgrade /cfs/home
+# Delete one snapshot
 cfs snapshot delete before-upgrade
+# Compare a snapshot with the live tree
 cfs snapshot diff /cfs/home before-upgrade
+# Compare two snapshots
+cfs snapshot diff /cfs/home monday tuesday
+# List all snapshots and schedules
 cfs snapshot list
+# List those that cover any part of /cfs/home
 cfs snapshot list /cfs/home
+# Preview the rollback of a directory
+cfs snapshot restore before-upgrade /cfs/home/ann --dry-run
+# Roll one path back
 cfs snapshot restore before-upgrade /cfs/home/ann/thesis
+# Keep 24 hourly and 7 daily snapshots
 cfs snapshot schedule /cfs/home --keep hourly=24,daily=7
+# Remove the schedule, keeping its snapshots
+cfs snapshot schedule /cfs/home --keep none
+# Check the cluster's health
 cfs status
+# Watch a recovery
+cfs status --watch
+# Print the status for a script
 cfs status --json
-cfs sync /cfs/data/results
+# Flush the entire mount
+cfs sync /cfs
+# Flush one file
+cfs sync /cfs/data/results.csv
+# Purge files that were deleted at least a week ago
 cfs trash empty /cfs/home/ann --older 7d
+# Keep deleted files for a week
 cfs trash keep 7d
+# Disable the trash
+cfs trash keep none
+# List the entire trash
 cfs trash list
+# List the files deleted below one directory
 cfs trash list /cfs/home/ann
+# Restore a deleted file or tree
 cfs trash restore /cfs/home/ann/thesis
+# Unmount safely
 cfs umount /cfs
+# Unmount although the cluster is down, discarding unstored data
+cfs umount /cfs --force
+# Restore a deleted file or tree
 cfs undelete /cfs/home/ann/thesis
-cfs up --mount /tmp/cfs
+# Start three metadata and three storage nodes, and mount at ./mnt
+cfs up
+# Start the smallest cluster, without redundancy
+cfs up --meta 1 --storage 1 --mount /tmp/cfs
 """.strip().split("\n")
+LINES = _TEXT[1::2]
+"""The example command lines, without their comments."""
 
 
 def examples_of(command: str) -> list[str]:
-    """List the lines that begin with a command, as `cfs admin jobs`."""
-    return [line for line in LINES if f"{line} ".startswith(f"{command} ")]
+    """Return the comment and command lines of the examples for a command such as `cfs up`."""
+    return [
+        text
+        for comment, line in zip(_TEXT[::2], LINES, strict=True)
+        if f"{line} ".startswith(f"{command} ")
+        for text in (comment, line)
+    ]
 
 
 def add_examples(app: typer.Typer, name: str = "cfs") -> None:
-    """Put its examples below the help of every command of a tree."""
+    """Append the examples to each command's help, and let its paragraphs fit any terminal."""
     for group in app.registered_groups:
         assert group.typer_instance is not None
         add_examples(group.typer_instance, f"{name} {group.name}")
     for command in app.registered_commands:
         assert command.callback is not None
         word = command.name or command.callback.__name__.replace("_", "-")
-        lines = examples_of(f"{name} {word}")
-        command.epilog = "\n\n".join(["Example:" if len(lines) == 1 else "Examples:", *lines])
+        command.epilog = "\n  ".join(["Examples:", *examples_of(f"{name} {word}")])
+        # Typer would keep the docstring's line breaks and wrap each line again.
+        description = command.help or inspect.getdoc(command.callback) or ""
+        command.help = re.sub(r"(?<=\S)\n(?=\S)", " ", description)
