@@ -129,6 +129,22 @@ cfs mount /cfs
 cfs mount /mnt/photos --subdir /photos --read-only
 # Mount with options in fstab syntax
 cfs mount-helper /var/lib/cfs/client /mnt/photos -o ro,noexec,subdir=/photos
+# Print the commands to run on a new storage machine
+cfs node add d-disk
+# Enrol a storage node on this machine
+cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /srv/d/disk
+# Move all data off b-disk
+cfs node drain b-disk
+# Cancel the drain
+cfs node drain b-disk --undo
+# Remove b-disk after draining it
+cfs node remove b-disk
+# Preview the effect of a new failure domain
+cfs node set b-disk --domain zone1/rack2/b --dry-run
+# Assign a node twice the default share of data
+cfs node set b-disk --weight 2
+# Show how much data each node stores
+cfs node usage
 # Join as a server and start its services; paste the token when prompted
 cfs node join --token-file - --dir /var/lib/cfs --name b --host b.example --disk /srv/cfs --start
 # Join as a client only

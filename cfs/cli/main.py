@@ -61,6 +61,7 @@ def tree(word: str = "") -> typer.Typer:
         if name == word or not single:
             app.add_typer(importlib.import_module(f"cfs.cli.commands.{name}").app, name=name)
     if word == "node" or not single:
+        importlib.import_module("cfs.cli.commands.admin_node")  # adds itself to `node`
         importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`
     if word == "site" or not single:
         importlib.import_module("cfs.cli.commands.site_replication")  # adds itself to `site`

@@ -14,6 +14,11 @@ SECTIONS = {
         "Replication and disaster recovery": ("site", "failover", "failback"),
         "System": ("serve", "remount", "install-system-files", "mount-helper", "debug"),
     },
+    "node": {
+        "Membership": ("list", "usage", "token", "join", "add", "set", "drain", "remove"),
+        "Access": ("tokens", "revoke", "lost", "readmit", "own"),
+        "Repair and recovery": ("replace-disk", "rebuild-meta", "recover-meta", "recover-admin"),
+    },
 }
 """The section titles and their commands, in display order, by the name of the command group."""
 

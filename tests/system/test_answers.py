@@ -96,6 +96,8 @@ ELSEWHERE = {
     "cfs node rebuild-meta", "cfs node readmit", "cfs node replace-disk", "cfs remount",
     "cfs site conflicts", "cfs site forget", "cfs site invite", "cfs site list", "cfs site status",
     "cfs site apply", "cfs site discard", "cfs umount", "cfs up",
+    # Checked through their aliases in `cfs admin node`:
+    "cfs node add", "cfs node drain", "cfs node remove", "cfs node set", "cfs node usage",
 }  # fmt: skip
 """Commands whose JSON output is checked by their own tests."""
 

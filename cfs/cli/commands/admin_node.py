@@ -1,4 +1,4 @@
-"""Node commands that affect data placement: add, drain, remove, set and the usage listing."""
+"""`cfs node add`, `drain`, `remove`, `set` and `usage`: nodes and their share of the data."""
 
 from __future__ import annotations
 
@@ -11,23 +11,28 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, ask_admin, start_and_follow
-from cfs.cli.commands.node import enrol_here, make_token
+from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.placement import WIDTH, Domain, exposed, show_plan
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
 from cfs.cli.output.totals import size
+from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.core.place.domains import exposure
 
-app = typer.Typer(help="Add, drain, remove, list nodes.", no_args_is_help=True)
+aliases = typer.Typer(
+    help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup
+)
+"""`cfs admin node`, the original location of these commands."""
 
 Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
 
 
 @app.command()
+@aliases.command()
 def add(
     name: Annotated[str, typer.Argument(help="Unique name of the new node.")],
     role: Annotated[str, typer.Option(help="storage or meta.")] = "storage",
@@ -77,6 +82,7 @@ def add(
 
 
 @app.command()
+@aliases.command()
 def drain(
     name: Name,
     directory: Directory = ADMIN,
@@ -98,12 +104,11 @@ def drain(
         directory, "drain", {"node": name}, rate=max_rate, as_json=as_json, detach=detach
     )
     if not detach and not as_json:
-        typer.echo(
-            f"{name} is empty; remove it with: cfs admin node remove {name} --dir {directory}"
-        )
+        typer.echo(f"{name} is empty; remove it with: cfs node remove {name} --dir {directory}")
 
 
 @app.command()
+@aliases.command()
 def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a drained or failed node from the cluster.
 
@@ -115,6 +120,7 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
 
 
 @app.command("set")
+@aliases.command("set")
 def set_node(
     name: Name,
     directory: Directory = ADMIN,
@@ -148,12 +154,17 @@ def set_node(
         typer.echo(f"{name} is updated")
 
 
-@app.command("list")
+@app.command("usage")
+@aliases.command("list")
 def list_nodes(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List nodes with their state, weight and stored data."""
+    """List nodes with their state, weight and stored data.
+
+    `cfs node usage` and `cfs admin node list` are the same command. For clients and certificates,
+    see `cfs node list`.
+    """
     status = fetch(directory)
     rows = node_rows(status)
     if as_json:

@@ -50,7 +50,7 @@ REMAINS = {
         _READ,
     ),
     Role.META: (
-        "cfs admin node remove {name}",
+        "cfs node remove {name}",
         _KEYS,
         _MEMBERS,
         _S3,

@@ -21,6 +21,7 @@ from cfs.cli.location import OneAdministrator
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console, one_line
+from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin as api
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
@@ -38,7 +39,9 @@ from cfs.net.identity import Identity
 from cfs.net.token import decode_token, decode_tokens, encode_tokens
 
 app = typer.Typer(
-    help="Add, list, drain, repair and remove nodes and clients.", no_args_is_help=True
+    help="Add, list, drain, repair and remove nodes and clients.",
+    no_args_is_help=True,
+    cls=SectionedGroup,
 )
 
 app.command("replace-disk")(replace_disk)

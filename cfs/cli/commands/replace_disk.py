@@ -89,7 +89,7 @@ def _find_lost(
     if lost.disk_id and lost.path in configured and id_at(lost.path) == lost.disk_id:
         raise Refused(
             f"disk {lost.path} (id {lost.disk_id}) is still present: to retire it, "
-            "drain the node (cfs admin node drain) or unmount the disk first"
+            "drain the node (cfs node drain) or unmount the disk first"
         )
     return owned, lost
 

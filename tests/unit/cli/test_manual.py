@@ -101,7 +101,9 @@ def test_every_command_has_a_valid_example():
     assert {accept(line) for line in LINES} == existing
 
 
-@pytest.mark.parametrize("line", ["--help", "admin -h", "admin job --help"])
+@pytest.mark.parametrize(
+    "line", ["--help", "admin -h", "node -h", "admin node -h", "admin job --help"]
+)
 def test_the_fast_help_listing_matches_the_full_command_tree(line, capsys):
     words, shown = line.split(), []
     for command in (completion.listing(words), tree()):
@@ -119,6 +121,15 @@ def test_help_lists_every_command_in_its_section(group):
     sections = SECTIONS[group].items()
     expected = [word for title, names in sections for word in (title.split()[0], *names)]
     assert listed == ["Options", *expected]
+
+
+def test_every_admin_node_command_is_an_alias_of_a_node_command():
+    groups = top_command().commands
+    node, aliases = groups["node"].commands, groups["admin"].commands["node"].commands
+    assert set(aliases) == {"add", "drain", "list", "remove", "set"}
+    for name, alias in aliases.items():
+        command = node["usage" if name == "list" else name]
+        assert alias.callback.__wrapped__ is command.callback.__wrapped__
 
 
 def test_help_ends_with_examples():
