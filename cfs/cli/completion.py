@@ -45,7 +45,10 @@ def _all(command: Any, name: str) -> Iterator[tuple[str, dict[str, Any]]]:
         name,
         {
             "help": (command.help or "").strip().partition("\n")[0],
-            "options": [[p.opts, p.help, not p.is_flag, p.multiple, p.hidden] for p in options],
+            "options": [
+                [p.opts + p.secondary_opts, p.help, not p.is_flag, p.multiple, p.hidden]
+                for p in options
+            ],
             "arguments": [p.nargs for p in command.params if p.param_type_name == "argument"],
             "commands": list(children),
         },

@@ -108,6 +108,8 @@ def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, st
             f"join as one: 'cfs node token --role {roles[0]}' on an administrator's machine, "
             "'cfs node join' here"
         )
+    if Role.ADMIN in roles:
+        advice += "; if it is lost, run 'cfs node recover-admin' on a metadata node's machine"
     raise ConfigurationError(
         f"no {kind}'s directory{hint} is in {', '.join(dict.fromkeys(searched))}; "
         f"specify it with --dir or {VARIABLE}, or {advice}"

@@ -122,7 +122,11 @@ def _page(name: str, command: Any) -> str:
         lines += [".TP", f".I {shown}", _escape(argument.help or "")]
     for option in options:
         value = "" if option.is_flag else f" \\fI{_escape(str(option.name).upper())}\\fR"
-        names = ", ".join(f"\\fB{_escape(o)}\\fR" for o in option.opts)
+        names = " / ".join(
+            ", ".join(f"\\fB{_escape(flag)}\\fR" for flag in flags)
+            for flags in (option.opts, option.secondary_opts)
+            if flags
+        )
         lines += [".TP", names + value, _escape((option.help or "") + _note(option))]
     lines += [".SH EXAMPLES", ".nf", *map(_escape, examples_of(name)), ".fi"]
     return _tail(lines)

@@ -113,6 +113,9 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
     """Remove a drained or failed node from the cluster.
 
     The node must be empty or in the state `out`. Its certificates are revoked.
+
+    A dead node becomes `out`, and its data is rebuilt elsewhere, after the `grace_s` setting. To
+    rebuild sooner, lower that with `cfs admin set`, and restore it afterwards.
     """
     ask_admin(directory, admin.NodeRemove(node=name))
     message = f"{name} was removed from the cluster: stop it and delete its directory"

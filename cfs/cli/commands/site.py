@@ -202,11 +202,13 @@ def _plan(job: admin.Job) -> str:
 
 def _outcome(job: admin.Job) -> str:
     result = job.result
-    lines = [f"job {job.id} ({job.kind}) done: {result['site']} is the primary again"]
+    lines = [f"Failback complete: {result['site']} is the primary again."]
     if kept := result.get("snapshots"):
         lines.append(f"Snapshots kept until you delete them: {', '.join(kept)}")
     if count := result["conflict_count"]:
         lines.append(f"Changes set aside: {count}. List them with cfs site conflicts.")
+    else:
+        lines.append("No conflicts.")
     return "\n".join(map(one_line, lines))
 
 

@@ -146,7 +146,7 @@ def test_a_member_without_admin_rights_is_advised_to_join_as_an_administrator(
     with pytest.raises(ConfigurationError, match="create a cluster with 'cfs up'"):
         resolve()
     identities.make(tmp_path / "lib/client", "client")
-    with pytest.raises(ConfigurationError, match="cfs node token --role admin"):
+    with pytest.raises(ConfigurationError, match=r"cfs node token --role admin.*recover-admin"):
         resolve()
 
 

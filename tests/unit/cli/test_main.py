@@ -70,6 +70,7 @@ def test_the_version_is_printed():
         ("cfs admin node set --dir /x name --w", "--weight"),
         ("cfs node join --disk /a --disk /b --dis", "--disk"),
         ("cfs snapshot delete one two --d", "--dir"),
+        ("cfs s3 bucket set talks --pri", "--private"),
         ("cfs mount /x", ""),
     ],
 )

@@ -132,6 +132,16 @@ def test_every_admin_node_command_is_an_alias_of_a_node_command():
         assert alias.callback.__wrapped__ is command.callback.__wrapped__
 
 
+def test_man_pages_list_every_spelling_of_every_option():
+    generated = pages()
+    for name, command in _walk(top_command(), "cfs"):
+        page = generated[f"{name.replace(' ', '-')}.1"].replace("\\-", "-")
+        for option in command.params:
+            if option.param_type_name == "option" and not option.hidden:
+                for flag in (*option.opts, *option.secondary_opts):
+                    assert f"\\fB{flag}\\fR" in page, f"{name} {flag}"
+
+
 def test_help_ends_with_examples():
     done = CliRunner().invoke(tree("quota"), ["quota", "set", "-h"], terminal_width=200)
     assert done.exit_code == 0
