@@ -1,18 +1,18 @@
-"""What decides: state machines and formats, pure. No I/O, no clock, no chance.
+"""Pure state machines and data formats, with no I/O, clock or randomness.
 
-api      messages and the table of methods; start here
-ids      what each number names
-errors   the one error tree
-levels   what came with which release, and when it may be said
-formats  later is not damaged: how files say which version they are
-session_numbers  numbers that no other session had
-kv       the ordered key-value port
-machine  the port between a replicated log and a state machine
-raft     consensus: events in, effects out
-meta     a shard of the namespace
-root     the root group: cluster map, tokens, rounds
-place    placement groups and replicas: the planner
-data     chunking, digests, compression, sealing
-code     erasure coding
-segment  the segment container and the fragment record
+api              RPC messages and the method table; start here
+ids              identifier types and their bit layouts
+errors           the exception hierarchy
+levels           feature levels, which let two releases run in one cluster
+formats          format versions; distinguishing newer data from corrupt data
+session_numbers  generation of unique session ids
+kv               the ordered key-value interface
+machine          the interface between a replicated log and a state machine
+raft             Raft consensus: events in, effects out
+meta             the state machine of a metadata shard
+root             the state machine of the root group: cluster map, tokens, garbage collection
+place            placement of fragments and metadata replicas
+data             chunking, digests, compression and encryption
+code             erasure coding
+segment          the segment container and the fragment record
 """

@@ -1,29 +1,29 @@
-"""The one error tree: every failure that crosses a layer or the wire.
+"""The exception hierarchy for every failure that crosses a layer or the network.
 
     CfsError
-    ├── FsError          a POSIX answer: errno says it all; final
-    ├── Retryable        the same request, sent again, may succeed
-    │   ├── NotLeader    this replica does not lead the group; `leader` may hint who does
-    │   ├── StaleEpoch   refresh the cluster map, then send again
+    ├── FsError          a final POSIX error, described by its errno
+    ├── Retryable        the same request may succeed if it is retried
+    │   ├── NotLeader    this replica is not the leader; `leader` may hold a hint
+    │   ├── StaleEpoch   refresh the cluster map, then retry
     │   ├── Unavailable  no quorum, node down, queue full, connection lost
-    │   │   ├── SessionUnknown  the leader wants the session opened first
-    │   │   ├── TooSlow         no connection in time; more time might have helped
-    │   │   ├── Revoked         the node has shut this certificate out, for good
-    │   │   └── Answered        an operation of that number has its answer already
-    │   └── Locked       a cross-shard transaction holds the name; resolve `txid`, then again
-    │       └── PlanAgain       names changed meanwhile, and nobody holds them
-    ├── DeadlineExceeded the caller's time is over; the outcome is unknown
-    ├── SessionExpired   the server gave this session's leases away
+    │   │   ├── SessionUnknown  the session must be opened with the leader first
+    │   │   ├── TooSlow         connecting timed out; a longer timeout might help
+    │   │   ├── Revoked         the node permanently rejects this certificate
+    │   │   └── Answered        an operation with that number already has a result
+    │   └── Locked       a cross-shard transaction holds the entry; resolve `txid`, then retry
+    │       └── PlanAgain       directory entries changed, and no transaction holds them
+    ├── DeadlineExceeded the caller's deadline passed; the outcome is unknown
+    ├── SessionExpired   the server revoked this session's leases
     ├── Condemned        the commit refers to segments that are being collected: upload again
     ├── Corrupt          a checksum or tag did not match; never returned as data
-    ├── NotFound         a fragment, node or record that should be named is not there
-    ├── Refused          it is not allowed, or cannot be done as things are; the message has more
-    ├── Malformed        bytes that no correct peer sends
-    └── NoSpace          no room left above the reserve
+    ├── NotFound         the requested fragment, node or record does not exist
+    ├── Refused          not permitted, or not possible in the current state; see the message
+    ├── Malformed        a message violates the protocol
+    └── NoSpace          no free space above the reserve
 
-On the wire an error is `[code, errno, message, detail]`; `from_wire` builds the same class again.
-`detail` is a msgpack map of plain values. Classes without a code of their own are told from their
-parents by `marks` in it.
+On the wire an error is `[code, errno, message, detail]`, and `from_wire` restores its class.
+`detail` is a msgpack map of plain values. A class without its own code is distinguished from its
+parent by its `marks` in `detail`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from typing import Any, ClassVar
 
 
 class CfsError(Exception):
-    """Base of the tree. `message` names the object, the fact and the next action."""
+    """Base class of all CFS errors. `message` names the object, the fact and the next action."""
 
     code: ClassVar[int] = 1
     errno: int = _errno.EIO
@@ -48,21 +48,21 @@ class CfsError(Exception):
 
     @property
     def is_turned_away(self) -> bool:
-        """Tell whether a call failed because the node tried last would not have this one."""
+        """Whether the call failed because the last node tried rejected this caller."""
         return bool(self.detail.get("refused"))
 
     @property
     def is_outdated(self) -> bool:
-        """Tell whether a call failed at a node that found this software too old."""
+        """Whether the call failed because a node rejected this software as too old."""
         return bool(self.detail.get("outdated"))
 
     @property
     def is_foreign_session(self) -> bool:
-        """Tell whether the cluster disowns the caller's session, as it does after a restore."""
+        """Whether the cluster does not recognise the caller's session, as after a restore."""
         return bool(self.detail.get("foreign_session"))
 
     def to_wire(self) -> list[Any]:
-        """Give `[code, errno, message, detail]`."""
+        """Encode the error as `[code, errno, message, detail]`."""
         return [self.code, self.errno, self.message, self.detail]
 
     def __str__(self) -> str:
@@ -70,7 +70,7 @@ class CfsError(Exception):
 
 
 class FsError(CfsError):
-    """A POSIX answer."""
+    """A POSIX error with an errno."""
 
     code = 2
 
@@ -111,50 +111,53 @@ class Unavailable(Retryable):
 
 
 class SessionUnknown(Unavailable):
-    """The leader has to be told of the session first, and what it holds."""
+    """The session must first be opened, and its leases reasserted, with this leader."""
 
     marks: ClassVar[Mapping[str, Any]] = {"session_unknown": True}
 
 
 class TooSlow(Unavailable):
-    """No connection came about in time; more time might have helped."""
+    """Connecting timed out; a longer timeout might help."""
 
     marks: ClassVar[Mapping[str, Any]] = {"slow": True}
 
 
 class Revoked(Unavailable):
-    """The node has shut this certificate out, for good."""
+    """The node permanently rejects this certificate."""
 
     marks: ClassVar[Mapping[str, Any]] = {"revoked": True}
 
 
 class Answered(Unavailable):
-    """An operation of that number was answered already."""
+    """An operation with this sequence number already has a result."""
 
     marks: ClassVar[Mapping[str, Any]] = {"answered": True}
 
 
 class Locked(Retryable):
-    """A cross-shard transaction holds what was touched: `txid` (bytes), `coordinator` (shard)."""
+    """A cross-shard transaction locks the entry or inode.
+
+    `detail` has `txid` (bytes) and `coordinator` (a shard).
+    """
 
     code = 7
 
 
 class PlanAgain(Locked):
-    """What was planned does not fit the names any more, and no transaction is to be waited for."""
+    """Directory entries changed after planning, and there is no transaction to wait for."""
 
     marks: ClassVar[Mapping[str, Any]] = {"txid": b"", "coordinator": -1}
 
 
 class DeadlineExceeded(CfsError):
-    """The caller's time is over; the outcome is unknown."""
+    """The caller's deadline passed; the outcome of the operation is unknown."""
 
     code = 8
     errno = _errno.ETIMEDOUT
 
 
 class SessionExpired(CfsError):
-    """The server gave this session's leases away."""
+    """The session expired, and the server revoked its leases."""
 
     code = 9
 
@@ -172,28 +175,28 @@ class Corrupt(CfsError):
 
 
 class NotFound(CfsError):
-    """A fragment, node or record that was named is not here."""
+    """The requested fragment, node or record does not exist."""
 
     code = 12
     errno = _errno.ENOENT
 
 
 class Refused(CfsError):
-    """It is not allowed, or cannot be done as things are: the same again has the same answer."""
+    """The request is not permitted, or not possible in the current state; do not retry."""
 
     code = 13
     errno = _errno.EACCES
 
 
 class Malformed(CfsError):
-    """Bytes that no correct peer sends."""
+    """A message violates the protocol."""
 
     code = 14
     errno = _errno.EPROTO
 
 
 class NoSpace(CfsError):
-    """No room above the reserve."""
+    """There is no free space above the reserve."""
 
     code = 15
     errno = _errno.ENOSPC
@@ -209,32 +212,32 @@ _BY_CODE: dict[int, type[CfsError]] = {
 
 
 def from_wire(wire: list[Any]) -> CfsError:
-    """Build the error that a peer sent; an unknown code becomes a plain `CfsError`.
+    """Decode an error that a peer sent; an unknown code becomes a plain `CfsError`.
 
-    So does what is no error at all: what a peer sends must not fail whoever reads it.
+    So does a malformed error, because a peer's input must not crash the receiver.
     """
     match wire:
         case [int(code), int(errno), str(message), dict(detail)]:
             pass
         case _:
-            return CfsError("a peer sent an error that cannot be read; look at its log")
-    known = _BY_CODE.get(code, CfsError)
-    for special in known.__subclasses__():
-        if special.marks and special.marks.items() <= detail.items():
-            known = special
-    error = FsError(errno, message) if code == FsError.code else known(message)
+            return CfsError("a peer sent an error that cannot be read; check the peer's log")
+    error_class = _BY_CODE.get(code, CfsError)
+    for subclass in error_class.__subclasses__():
+        if subclass.marks and subclass.marks.items() <= detail.items():
+            error_class = subclass
+    error = FsError(errno, message) if code == FsError.code else error_class(message)
     error.errno = errno
-    error.detail = detail  # its names are the peer's: they are nobody's arguments
+    error.detail = detail  # the peer chose the keys, so never pass them as keyword arguments
     return error
 
 
 def cause_of(error: BaseException) -> CfsError | None:
-    """Find the one failure that ended a process, in whatever nurseries wrapped around it."""
+    """Return the root-cause CfsError in nested exception groups; None if others occur."""
     if isinstance(error, CfsError):
         return error
     if isinstance(error, BaseExceptionGroup):
-        found = [cause_of(inner) for inner in error.exceptions]
-        real = [c for c in found if c is not None]
-        real.sort(key=lambda cause: isinstance(cause, Retryable))  # those follow from another
-        return real[0] if len(real) == len(found) else None
+        causes = [cause_of(inner) for inner in error.exceptions]
+        errors = [c for c in causes if c is not None]
+        errors.sort(key=lambda cause: isinstance(cause, Retryable))  # usually side effects
+        return errors[0] if len(errors) == len(causes) else None
     return None

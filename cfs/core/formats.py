@@ -1,12 +1,13 @@
-"""The formats of what is stored or sent: their versions, and how later bytes differ from damage.
+"""Versions of stored and wire formats, and how newer data is distinguished from damage.
 
-The module that makes a format describes its bytes and owns a `Format`. `docs/design/formats.md`
-lists them all, with what every later version keeps.
+The module that implements a format documents its bytes and owns a `Format`.
+`docs/design/formats.md` lists all formats and the parts that every future version preserves.
 
-A version comes with a level (`cfs.core.levels`): it is written once every node knows it. Software
-that went back too far can meet it all the same. By what every later version keeps, a checksum above
-all, that software sees that the bytes are whole, and raises Newer: they are nothing to repair, to
-cut off, or to count as lost. Bytes that are not whole are damaged, whatever version they name.
+A version belongs to a feature level (`cfs.core.levels`) and is written only once every node
+supports it. Software that was downgraded too far can still encounter it. The preserved parts, above
+all a checksum, show that software that the data is intact, and it raises Newer: the data must not
+be repaired, truncated or counted as lost. Data that fails the check is corrupt, whatever version it
+claims.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cfs.core.levels import Newer
 
 CHECK_BYTES = 4
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What msgspec raises for bytes that it cannot read; text in them need not be UTF-8."""
+"""The exceptions that msgspec raises for undecodable input, including invalid UTF-8."""
 _T = TypeVar("_T")
 
 
@@ -29,52 +30,60 @@ class Format(NamedTuple):
     """A format and its versions."""
 
     name: str
-    """As messages say it: `a sealed chunk`."""
+    """The format's name in messages, such as `an encrypted chunk`."""
     unknown: str
-    """What follows where a later version is met, for the table."""
+    """The consequence of encountering a newer version, for the table in the manual."""
     levels: tuple[int, ...] = (levels.OLDEST,)
-    """With which level each version came; empty: it has no version but the level."""
+    """The feature level that introduced each version; empty for an unversioned format."""
 
     @property
     def version(self) -> int:
         """The newest version that this software knows."""
         return len(self.levels)
 
-    def later(self, found: int | str, where: str = "") -> Newer:
-        """Give what to raise for whole bytes of version `found`, or that hold what `found` says."""
-        fact = f"is of version {found}" if isinstance(found, int) else f"holds {found}"
+    def later(self, unsupported: int | str, where: str = "") -> Newer:
+        """Return the error for intact data with an unsupported version number or content."""
+        fact = (
+            f"has format version {unsupported}"
+            if isinstance(unsupported, int)
+            else f"contains {unsupported}"
+        )
         return Newer(
-            f"{where or self.name} {fact}, which came with a level above {levels.newest()}, the "
-            f"highest that this software runs at: {levels.REMEDY}",
+            (
+                f"{where or self.name} {fact}, which needs a feature level above "
+                f"{levels.newest()}, the highest that this software supports: "
+                f"{levels.REMEDY}"
+            ),
             reason="level",
         )
 
 
 def with_check(data: bytes) -> bytes:
-    """Give a file's bytes with their CRC-32C behind them: what was made without one grows it so."""
+    """Append a CRC-32C to a file's contents; formats without a checksum gain one this way."""
     return data + crc32c(data).to_bytes(CHECK_BYTES, "big")
 
 
 def has_check(data: bytes) -> bool:
-    """Tell whether bytes end with the CRC-32C of those before."""
+    """Return whether the data ends with the CRC-32C of the preceding bytes."""
     return data[-CHECK_BYTES:] == crc32c(data[:-CHECK_BYTES]).to_bytes(CHECK_BYTES, "big")
 
 
 def check_of(members: dict[str, Any]) -> int:
-    """Give the member `check` of a JSON object: CRC-32C of the others, sorted, without blanks."""
+    """Compute a JSON object's `check`: the CRC-32C of its other members, sorted, compact."""
     others = {name: value for name, value in members.items() if name != "check"}
     return int(crc32c(msgspec.json.encode(others, order="sorted")))
 
 
 def read_json(data: bytes, kind: type[_T], form: Format, where: str = "") -> _T:
-    """Read a small JSON file of format 1, which may lack `format`.
+    """Decode a small JSON file of format version 1, in which `format` is optional.
 
-    Raises Newer for a later one, which has both; `UNREADABLE` for a damaged one.
+    Raises Newer for a newer version, which has both `format` and `check`, and one of `UNREADABLE`
+    for a damaged file.
     """
-    found = msgspec.json.decode(data, type=dict[str, Any])
-    version = found.get("format", 1)
-    if version != 1 or "check" in found:
-        if found.get("check") != check_of(found):
+    members = msgspec.json.decode(data, type=dict[str, Any])
+    version = members.get("format", 1)
+    if version != 1 or "check" in members:
+        if members.get("check") != check_of(members):
             raise msgspec.ValidationError("its checksum does not match")
         if version != 1:
             raise form.later(version, where)

@@ -1,4 +1,4 @@
-"""Identifiers: what each number names and how it is laid out.
+"""Identifier types and their bit layouts.
 
 Inode number, 64 bits, top bit zero so that it fits every signed interface:
 
@@ -48,22 +48,22 @@ def make_ino(site: SiteId, shard: ShardId, serial: int) -> Ino:
 
 
 def shard_of(ino: Ino) -> ShardId:
-    """Name the shard that owns an inode: routing needs no lookup."""
+    """Return the shard that owns an inode; routing needs no lookup."""
     return ShardId(ino >> SERIAL_BITS & _SHARD_MASK)
 
 
 def serial_of(ino: Ino) -> int:
-    """Give the per-shard serial of an inode."""
+    """Return the per-shard serial number of an inode."""
     return ino & SERIAL_MAX
 
 
 def group_of(shard: ShardId) -> GroupId:
-    """Name the Raft group that replicates a shard."""
+    """Return the Raft group that replicates a shard."""
     return GroupId(shard + 1)
 
 
 def shard_of_group(group: GroupId) -> ShardId:
-    """Name the shard that a Raft group replicates; the root group has none."""
+    """Return the shard that a Raft group replicates; the root group has none."""
     assert group > 0
     return ShardId(group - 1)
 
@@ -74,10 +74,10 @@ def make_segment_id(session: SessionId, sequence: int) -> SegmentId:
 
 
 def session_of_segment(segment: SegmentId) -> SessionId:
-    """Name the session that wrote a segment."""
+    """Return the session that wrote a segment."""
     return SessionId(int.from_bytes(segment[:8], "big"))
 
 
 def sequence_of_segment(segment: SegmentId) -> int:
-    """Give a segment's sequence number within its writer's session."""
+    """Return a segment's sequence number within its writer's session."""
     return int.from_bytes(segment[8:], "big")

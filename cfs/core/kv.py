@@ -1,8 +1,8 @@
-"""The ordered key-value port: what every state machine and index reads and writes.
+"""The ordered key-value interface used by every state machine and index.
 
-Keys and values are bytes; order is bytewise. `Reader` and `Writer` are what `apply` sees;
-`Store` is what lies below: durable, atomic per `write`. The memory twins live in this module
-because they are pure; LMDB's side is `cfs.fs.kv`.
+Keys and values are bytes, ordered bytewise. `apply` sees a `Reader` or a `Writer`. `Store` is the
+durable layer below, atomic per `write`. The in-memory implementation is here because it is pure;
+the LMDB one is in `cfs.fs.kv`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from sortedcontainers import SortedDict
 
 
 class Reader(Protocol):
-    """A consistent ordered view."""
+    """A consistent, ordered, read-only view of key-value pairs."""
 
     def get(self, key: bytes) -> bytes | None:
-        """Give the value of `key`, or None."""
+        """Return the value of `key`, or None."""
         ...
 
     def scan(
@@ -28,7 +28,7 @@ class Reader(Protocol):
 
 
 class Writer(Reader, Protocol):
-    """A view that takes changes and sees its own."""
+    """A writable key-value view whose reads see its own writes."""
 
     def put(self, key: bytes, value: bytes) -> None:
         """Set `key`."""
@@ -47,7 +47,7 @@ class Store(Reader, Protocol):
         ...
 
     def bytes_used(self) -> int:
-        """Give the bytes the store occupies on its device."""
+        """Return the number of bytes that the store occupies on its device."""
         ...
 
     def close(self) -> None:
@@ -56,34 +56,34 @@ class Store(Reader, Protocol):
 
 
 class Instant(Reader, Protocol):
-    """One instant of a store; use from one thread at a time."""
+    """A point-in-time view of a store; use it from one thread at a time."""
 
     def close(self) -> None:
-        """Let go of the instant."""
+        """Release the view."""
         ...
 
 
 class InstantStore(Store, Protocol):
-    """A store that can be read as of one instant while it changes."""
+    """A store that offers point-in-time views while it is being written."""
 
     def view(self) -> Instant:
-        """Open a view of this instant. Reading it may raise Unavailable: open another."""
+        """Open a point-in-time view. If reading it raises Unavailable, open another."""
         ...
 
     def is_low(self) -> bool:
-        """Tell whether little but the store's reserve is left of its disk."""
+        """Return whether the disk's free space is nearly down to the store's reserve."""
         ...
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """Give the smallest key greater than every key with `prefix` (not all 0xff)."""
+    """Return the smallest key greater than every key with `prefix` (not all 0xff)."""
     stripped = prefix.rstrip(b"\xff")
     assert stripped, "a prefix of 0xff bytes has no end"
     return stripped[:-1] + bytes([stripped[-1] + 1])
 
 
 class MemoryStore:
-    """Memory twin of `Writer` and `Store`."""
+    """An in-memory implementation of `Writer` and `Store`."""
 
     def __init__(self) -> None:
         self._pairs: SortedDict[bytes, bytes] = SortedDict()

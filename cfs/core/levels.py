@@ -1,20 +1,20 @@
-"""Levels: what a cluster writes and says, so that two releases can work in one.
+"""Feature levels, which restrict formats so that two releases can run in one cluster.
 
-A level is a number. A release runs at every level from `OLDEST` to `newest()`; a cluster is at one
-(`ClusterMap.level`), and so is each of its Raft groups. At a level nothing is written or proposed
-that a release of that level does not know:
+A release supports every level from `OLDEST` to `newest()`. A cluster is at one level
+(`ClusterMap.level`), and so is each of its Raft groups. Nothing is written or proposed at a level
+that a release of that level cannot read:
 
-* A **command** of the log that came later says so: `LEVEL: ClassVar[int] = 2`.
-* A **field** that came later, of a command or a stored record, is the last one, has a default and
-  says so: `name: Annotated[int, Since(2)] = 0`. As long as it has its default it is not stored, so
-  records are the same bytes whichever release writes them (`pack`).
-* What an existing command does when it is applied never changes: a new command takes its place.
+* A log **command** added later declares its level: `LEVEL: ClassVar[int] = 2`.
+* A **field** added later to a command or stored record goes last, has a default and declares its
+  level: `name: Annotated[int, Since(2)] = 0`. It is not stored while it has its default, so every
+  release writes the same bytes (`pack`).
+* The effect of an existing command never changes; a new command replaces it instead.
 
-Whoever proposes to the root group asks `check`; a shard that is behind the cluster rises first
-(`cfs.fs.meta.shard.led`). A group rises by an entry of its own log (`EntryKind.LEVEL`), so every
-replica knows before which entry; one that cannot follow stops there, by name. `TABLE` says what
-each level brought. How a cluster rises: `cfs.fs.root.upgrade`. How to add a field:
-`docs/design/formats.md`.
+Proposals to the root group pass `check`. A shard that is behind the cluster raises its level first
+(`cfs.fs.meta.shard.led`). A group raises its level with an entry in its own log
+(`EntryKind.LEVEL`), so all replicas switch at the same index; a replica that does not support the
+level stops there with an explicit error. `TABLE` lists the features of each level. See
+`cfs.fs.root.upgrade` for raising a cluster's level and `docs/design/formats.md` for adding a field.
 """
 
 from __future__ import annotations
@@ -31,44 +31,46 @@ from cfs.core.errors import Refused
 
 OLDEST = 1
 FIRST = 1
-"""Of a new cluster: earlier releases run it, too."""
+"""The feature level of a new cluster, which earlier releases also support."""
 TABLE = {
-    1: "what releases 0.1 and 0.2 write and say",
-    2: "the cluster has a level: older software is refused by name; another site can follow; "
-    "chunks can be sealed anew, and volume keys retired",
+    1: "the stored and wire formats of releases 0.1 and 0.2",
+    2: (
+        "feature levels, with explicit rejection of older software; replication to a "
+        "secondary site; re-encryption of chunks and retirement of volume keys"
+    ),
     3: "journals: a small fsync takes one round trip",
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
 }
 SITES = 2
-"""Another site can follow from this one on."""
+"""The feature level that introduced replication to a secondary site."""
 SITE_CONTROLS = 4
-"""Local snapshots, pausing and throttling of replication, and eviction at a full secondary."""
+"""The feature level for local snapshots, replication controls and secondary eviction."""
 JOURNALS = 3
-"""Metadata nodes keep journal records from this one on."""
+"""The feature level that introduced fsync journals."""
 REMEDY = "install the release that the other nodes run (cfs status)"
-"""What to do where something is of a later level."""
+"""The advice in errors about an unsupported feature level."""
 
 
 class Since(msgspec.Struct, frozen=True):
-    """Marks a field that came with a level.
+    """Annotates a field with the feature level that introduced it.
 
-    Equal to no mark of another type: `typing` gives one annotation for all that are equal.
+    It never equals a marker of another type, because `typing` caches equal annotations as one.
     """
 
     level: int
 
 
 class Newer(Refused):
-    """Something here was written by a release that runs at levels this one does not know.
+    """The data was written at a feature level that this release does not support.
 
-    It is whole: nothing to repair, to cut off, or to count as lost.
+    The data is intact and must not be repaired, truncated or counted as lost.
     """
 
     errno = _errno.EOPNOTSUPP
 
 
 def newest() -> int:
-    """Give the highest level this software runs at."""
+    """Return the highest feature level that this software supports."""
     return max(TABLE)
 
 
@@ -78,27 +80,29 @@ def of_records(level: int) -> int:
 
 
 def follow(level: int, what: str) -> int:
-    """Give `level` if this software runs at it. Raises Newer, naming `what` is at it."""
+    """Return `level` if this software supports it; otherwise raise Newer, naming `what`."""
     if level > newest():
         raise Newer(
-            f"{what} is at level {level}, and this software runs at levels up to {newest()}: "
-            f"{REMEDY}",
+            (
+                f"{what} is at level {level}, but this software only supports feature "
+                f"levels up to {newest()}: {REMEDY}"
+            ),
             reason="level",
         )
     return level
 
 
 def needed(message: Any) -> int:
-    """Give the lowest level at which everything in a command is known."""
+    """Return the lowest feature level that supports everything in a command."""
     if isinstance(message, msgspec.Struct):
-        news = _news(type(message))
-        if news is None:
+        additions = _additions(type(message))
+        if additions is None:
             return OLDEST
-        level = news.level
-        for name, default, since in news.later:
+        level = additions.level
+        for name, default, since in additions.later:
             if getattr(message, name) != default:
                 level = max(level, since)
-        return max(level, needed(msgspec.structs.astuple(message))) if news.inside else level
+        return max(level, needed(msgspec.structs.astuple(message))) if additions.inside else level
     if isinstance(message, dict):
         message = tuple(message.values())
     if isinstance(message, (tuple, list)):
@@ -107,27 +111,33 @@ def needed(message: Any) -> int:
 
 
 def check(message: Any, level: int) -> None:
-    """Raise Refused when a command says more than the group's level knows."""
+    """Raise Refused if a command needs a higher feature level than the group's."""
     if level < newest():
         require(needed(message), level, type(message).__name__)
 
 
 def require(wanted: int, level: int, what: str) -> None:
-    """Raise Refused when something needs a higher level than the cluster is at."""
+    """Raise Refused if a feature needs a higher feature level than the cluster's."""
     if wanted > level:
         raise Refused(
-            f"{what} comes with level {wanted}, and the cluster is at {level}: "
-            "upgrade every node, then run cfs admin upgrade finish",
+            (
+                f"{what} requires feature level {wanted}, and the cluster is at {level}: "
+                "upgrade every node, then run cfs admin upgrade finish"
+            ),
             reason="level",
         )
 
 
 def packer(kind: type) -> Callable[[Any], bytes]:
-    """Give what encodes stored records of this kind: later fields only if they say something."""
-    news = _news(kind)
-    if news is None:
+    """Return an encoder for a record type that omits trailing newer fields at their default."""
+    additions = _additions(kind)
+    if additions is None:
         return _encode
-    return (lambda record: _encode(_cut(record))) if news.cuts_inside else news.encode
+    return (
+        (lambda record: _encode(_strip_defaults(record)))
+        if additions.cuts_inside
+        else additions.encode
+    )
 
 
 def pack(record: Any) -> bytes:
@@ -136,7 +146,7 @@ def pack(record: Any) -> bytes:
 
 
 def plain(record: Any) -> Any:
-    """Give a record as the plain values it is stored as: for a field that may hold anything."""
+    """Convert a record to the built-in values it is stored as, for use in an untyped field."""
     return _decode(pack(record))
 
 
@@ -146,59 +156,63 @@ _decode = msgspec.msgpack.Decoder().decode
 
 @functools.cache
 def later_fields(kind: type[msgspec.Struct]) -> dict[str, int]:
-    """Give the fields of a struct that came after level 1, and with which."""
-    found: dict[str, int] = {}
+    """Return the fields of a struct added after feature level 1, each with its level."""
+    fields: dict[str, int] = {}
     for name, hint in typing.get_type_hints(kind, include_extras=True).items():
         for mark in getattr(hint, "__metadata__", ()):
             if isinstance(mark, Since):
-                found[name] = mark.level
-    return found
+                fields[name] = mark.level
+    return fields
 
 
 def held(kind: Any) -> set[type[msgspec.Struct]]:
-    """Give the structs that a value of this type can hold, itself included."""
-    found: set[type[msgspec.Struct]] = set()
+    """Return the struct types that a value of this type can contain, including itself."""
+    structs: set[type[msgspec.Struct]] = set()
     waiting = [kind]
     while waiting:
-        one = waiting.pop()
-        waiting += typing.get_args(one)
-        if isinstance(one, type) and issubclass(one, msgspec.Struct) and one not in found:
-            found.add(one)
-            waiting += typing.get_type_hints(one, include_extras=True).values()
-    return found
+        current = waiting.pop()
+        waiting += typing.get_args(current)
+        if (
+            isinstance(current, type)
+            and issubclass(current, msgspec.Struct)
+            and current not in structs
+        ):
+            structs.add(current)
+            waiting += typing.get_type_hints(current, include_extras=True).values()
+    return structs
 
 
-class _News:
-    """What of a kind of struct came after level 1: found once, as that takes long."""
+class _Additions:
+    """The additions to a struct type since feature level 1, cached because analysis is slow."""
 
     def __init__(self, kind: type[msgspec.Struct]) -> None:
         later = later_fields(kind)
         self.level: int = getattr(kind, "LEVEL", OLDEST)
-        """With which it came itself."""
+        """The feature level that introduced the struct type."""
         self.later = tuple(
             (field.encode_name, _default(field), later[field.name])
             for field in reversed(msgspec.structs.fields(kind))
             if field.name in later
         )
-        """Names, defaults and levels of its later fields, the last field first."""
+        """The name, default and feature level of each added field, last field first."""
         self.inside = any(
-            getattr(one, "LEVEL", OLDEST) > OLDEST or later_fields(one)
-            for one in held(kind) - {kind}
+            getattr(nested, "LEVEL", OLDEST) > OLDEST or later_fields(nested)
+            for nested in held(kind) - {kind}
         )
-        """A field may hold something that came later."""
-        self.cuts_inside = any(later_fields(one) for one in held(kind) - {kind})
-        """A field may hold a record with later fields: only then is each field looked at."""
+        """Whether a nested struct type, or one of its fields, was added after level 1."""
+        self.cuts_inside = any(later_fields(nested) for nested in held(kind) - {kind})
+        """Whether a nested record has added fields, so that encoding must inspect each field."""
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)
         self._heads = [_head(count - less) for less in range(len(later) + 1)]
-        """How it begins without so many of its last fields."""
+        """The msgpack array header, indexed by the number of omitted trailing fields."""
         self._tails = [0]
-        """How long those are, with their defaults."""
+        """The encoded length of the omitted defaults, indexed by their number."""
         for _, default, _ in self.later:
             self._tails.append(self._tails[-1] + len(_encode(default)))
 
-    def silent(self, record: Any) -> int:
-        """Count the later fields at the end that have their default."""
+    def trailing_defaults(self, record: Any) -> int:
+        """Count the trailing added fields that have their default value."""
         count = 0
         for name, default, _ in self.later:
             if getattr(record, name) != default:
@@ -207,44 +221,47 @@ class _News:
         return count
 
     def encode(self, record: Any) -> bytes:
-        """Encode a record, without what it does not say: that is cut off."""
+        """Encode a record without its trailing added fields that have their default value."""
         data = _encode(record)
-        if count := self.silent(record):
+        if count := self.trailing_defaults(record):
             return self._heads[count] + data[len(self._heads[0]) : -self._tails[count]]
         return data
 
 
 @functools.cache
-def _news(kind: type) -> _News | None:
-    """Give what of a kind came later; None: nothing, in whatever it can hold."""
+def _additions(kind: type) -> _Additions | None:
+    """Return a type's additions since feature level 1, including nested ones, or None."""
     if not issubclass(kind, msgspec.Struct) or not kind.__struct_config__.array_like:
         return None
-    news = _News(kind)
-    return news if news.level > OLDEST or news.later or news.inside else None
+    additions = _Additions(kind)
+    return additions if additions.level > OLDEST or additions.later or additions.inside else None
 
 
 def _head(count: int) -> bytes:
-    """Give how an array of so many values begins."""
+    """Return the msgpack header of an array with `count` elements."""
     return _encode([0] * count)[: -count or None]
 
 
 def _default(field: Any) -> Any:
-    made = field.default_factory
-    return field.default if made is msgspec.NODEFAULT else made()
+    factory = field.default_factory
+    return field.default if factory is msgspec.NODEFAULT else factory()
 
 
-def _cut(value: Any) -> Any:
-    """Give a value as it is stored: records in it without later fields that have their default."""
+def _strip_defaults(value: Any) -> Any:
+    """Recursively strip trailing added fields at their default from the records in a value."""
     if isinstance(value, msgspec.Struct):
-        news = _news(type(value))
-        if news is None:
+        additions = _additions(type(value))
+        if additions is None:
             return value
-        if not news.cuts_inside:
-            return msgspec.Raw(news.encode(value))
+        if not additions.cuts_inside:
+            return msgspec.Raw(additions.encode(value))
         fields = msgspec.structs.astuple(value)
-        return (*news.tag, *map(_cut, fields[: len(fields) - news.silent(value)]))
+        return (
+            *additions.tag,
+            *map(_strip_defaults, fields[: len(fields) - additions.trailing_defaults(value)]),
+        )
     if isinstance(value, (tuple, list)):
-        return tuple(map(_cut, value))
+        return tuple(map(_strip_defaults, value))
     if isinstance(value, dict):
-        return {key: _cut(each) for key, each in value.items()}
+        return {key: _strip_defaults(item) for key, item in value.items()}
     return value

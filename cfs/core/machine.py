@@ -1,8 +1,8 @@
-"""The port between a replicated log and what it drives: a deterministic state machine.
+"""The interface between a replicated log and its deterministic state machine.
 
 Every replica applies the same commands in the same order to the same keys and must reach the same
-state: no clock, no chance, no iteration over unordered containers. A replica may also take over the
-changes that another one made, so a machine remembers nothing outside its keys.
+state: no clock, no randomness, no iteration over unordered containers. A replica may also adopt the
+changes that another replica computed, so a machine keeps no state outside its keys.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ _T = TypeVar("_T")
 
 
 class StateMachine(Protocol):
-    """A root group or a shard."""
+    """A replicated state machine: the root group or a metadata shard."""
 
     def apply(self, kv: Writer, index: int, command: bytes) -> Any:
-        """Apply one committed command and give its result (used only where it was proposed).
+        """Apply one committed command and return its result, which only the proposer uses.
 
-        Must not raise for anything a command can contain: a refused command changes nothing and
-        its result says why. `kv` is scoped to the group. Raises Newer for what is no command here:
-        counted as applied, it would part this replica from those that know it, in silence.
+        Must not raise for any command contents: a refused command changes nothing, and its result
+        gives the reason. `kv` is scoped to the group. Raises Newer for an unknown command, because
+        skipping it would make this replica silently diverge from those that know it.
         """
         ...
 
 
 def readable(decode: Callable[[bytes], _T], command: bytes, index: int) -> _T:
-    """Read a committed command. Raises Newer where only later software can."""
+    """Decode a committed command. Raises Newer if only a newer release can decode it."""
     try:
         return decode(command)
     except Malformed as error:

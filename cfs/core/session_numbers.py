@@ -1,11 +1,11 @@
-"""Session numbers: given by the root group, each to one member, and guessed by nobody.
+"""Unguessable session ids, each issued by the root group to one cluster member.
 
-    bits 62..30  count  given once, ever
+    bits 62..30  count  never reused
     bits 29..0   proof  keyed hash of the count and of the role and name in the member's certificate
 
-Every metadata node has the key, so whoever leads a shard can tell whose a session is without asking
-anybody. A number below 2^30 is a count alone: an older root leader gave it, and whose it is shows
-only where it was opened before.
+Every metadata node has the key, so any shard leader can verify a session's owner locally. An id
+below 2^30 is a bare count from an older root leader; its owner is known only where the session was
+opened before.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ _CONTEXT = "cfs 2026 master key: session numbers"
 
 
 def session_key(master_key: bytes) -> bytes:
-    """Give the key of the numbers of a cluster that was made with this master key.
+    """Derive the key for session ids from the cluster's original master key.
 
-    It stays when that is replaced: sessions outlive it.
+    It does not change when the master key is rotated, because sessions outlive a rotation.
     """
     return blake3(master_key, derive_key_context=_CONTEXT).digest()
 
 
 class SessionNumbers:
-    """Makes and checks them."""
+    """Generates and verifies session ids."""
 
     def __init__(self, master_key: bytes = b"", *, key: bytes = b"") -> None:
-        """Take the master key that the cluster was made with, or what `session_key` gives of it."""
+        """Take the cluster's original master key, or the key derived by `session_key`."""
         self._key = key or session_key(master_key)
 
     def make(self, count: int, role: str, name: str) -> int:
-        """Give the number of the `count`th session, which is this member's."""
+        """Return the id of the `count`th session, bound to this role and name."""
         return count << PROOF_BITS | self._proof(count, role, name)
 
     def belongs(self, session: int, role: str, name: str) -> bool:
-        """Tell whether a number may be this member's."""
+        """Return whether a session id can belong to this role and name."""
         if not 0 < session <= NUMBER_MAX:
             return False
         count = session >> PROOF_BITS
         return not count or session == self.make(count, role, name)
 
     def _proof(self, count: int, role: str, name: str) -> int:
-        said = b"%d %s %s" % (count, role.encode(), name.encode())
-        digest = blake3(said, key=self._key).digest(8)
+        message = b"%d %s %s" % (count, role.encode(), name.encode())
+        digest = blake3(message, key=self._key).digest(8)
         return int.from_bytes(digest, "big") >> (64 - PROOF_BITS)

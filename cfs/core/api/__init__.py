@@ -1,31 +1,33 @@
-"""What processes say to one another: message types, one module a service.
+"""RPC message types, grouped by service.
 
-    cluster   the cluster map: nodes, shards, placement groups, profile
-    meta      namespace operations, attributes, extents, leases  (client -> shard leader)
-    layout    where the bytes of many files are                  (client -> shard leader)
-    attr      attributes, entries, callers
-    access_times  what was read when                              (client -> shard leader)
-    journal   records of small fsyncs                            (client -> shard replicas)
-    session   sessions and recalls  (client <-> shard leader)
-    store     fragments and the dedupe index                     (anyone -> storage node)
-    root      sessions, enrolment, heartbeats, the map            (anyone -> root leader)
-    admin     an operator's commands, each with its answer        (administrator -> root leader)
-    snapshots what snapshots there are; taking one               (root leader -> shard leader)
-    trash     what lies in the trash                              (client -> shard leader)
-    s3        access keys and buckets                             (gateway -> root leader)
-    trees     taking a tree over by reference                     (client -> root leader)
-    quota     room for a file to grow into; limits and use
-    locking   locks on files and ranges
-    xattr     reading extended attributes
-    ranges    copying parts of files; files without a name
-    holding   leases and inode numbers that a session holds
-    insight   what nodes tell of themselves: holders, usage, state
-    scrub     what nodes are asked to verify, and what they found
-    moving    fragments on their way to other nodes
-    site      what one site asks of the other                     (root leader -> root leader)
-    methods   the table: number, types, who may call, idempotent
+    cluster       the cluster map: nodes, shards, placement groups, erasure profile
+    meta          namespace operations, attributes, extents, leases (client -> shard leader)
+    layout        batched extent lookups (client -> shard leader)
+    attr          inode attributes, directory entries, caller credentials
+    access_times  atime updates (client -> shard leader)
+    annex         hidden subdirectories for gateway state
+    protection    file attributes (chattr), retention and legal hold
+    journal       records of small fsyncs (client -> shard replicas)
+    session       sessions and lease recalls (client <-> shard leader)
+    store         fragments and the dedupe index (any process -> storage node)
+    root          sessions, enrolment, heartbeats, the map (any process -> root leader)
+    admin         administrative commands and their replies (administrator -> root leader)
+    snapshots     listing and taking snapshots (root leader -> shard leader)
+    trash         listing and purging the trash (client -> shard leader)
+    s3            access keys and buckets (gateway -> root leader)
+    trees         cloning and restoring directory trees (client -> root leader)
+    quota         quota reservations, limits and usage
+    locking       advisory file locks
+    xattr         reading extended attributes
+    ranges        range copies and unnamed files
+    holding       acquiring and releasing WRITE leases; reserving inode numbers
+    insight       diagnostics: lease holders, request statistics, state export
+    scrub         scrub requests and findings
+    moving        moving fragments between storage nodes
+    site          replication and failover between sites (root leader -> root leader)
+    methods       the method table: number, types, allowed callers, idempotence
 
-Every message is a frozen msgspec struct encoded as a msgpack array (those of `admin`: as a map);
-new fields go last, with a default, so that older peers still understand. Raw bytes travel as the
-frame's payload instead.
+Every message is a frozen msgspec struct encoded as a msgpack array (`admin` messages are maps). New
+fields go last and have a default, so that older peers can still decode the message. Bulk data
+travels as the frame's payload instead.
 """

@@ -1,4 +1,4 @@
-"""Access times: which reads move one (relatime), and what clients tell shards of their reads."""
+"""Access times: the relatime rule and the message that reports reads to a shard."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ DAY_NS = 86_400 * 10**9
 
 
 class Accessed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="accessed"):
-    """Inodes of one shard were read: each with the moment, nanoseconds since the epoch.
+    """Reports reads in one shard as (inode, time in nanoseconds since the epoch) pairs.
 
-    A moment counts while it `is_due` and the inode has not been changed since.
+    A time is applied only if `is_due` holds and the inode has not changed since the read.
     """
 
     shard: int
@@ -18,5 +18,5 @@ class Accessed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 def is_due(atime_ns: int, mtime_ns: int, ctime_ns: int, now_ns: int) -> bool:
-    """Tell whether a read moves the access time: not after the last change, or a day old."""
+    """Return whether a read updates atime: it is not after the last change, or a day old."""
     return atime_ns <= max(mtime_ns, ctime_ns) or now_ns - atime_ns > DAY_NS

@@ -1,19 +1,22 @@
-"""An operator's commands to the root leader (`root.admin`): `COMMANDS` has a row for each.
+"""Administrative commands for the root leader (`root.admin`), listed in `COMMANDS`.
 
-To add one: its request, answer and row here; its function in a `table`, as that of
-`cfs.fs.root.commands.admin`, whose `OF_BOTH_SITES` lists what a following site refuses; its command
-line as those of `cfs.cli.commands.admin`, by `ask_admin`; then `make man`. A function that changes the
-cluster proposes a command of `cfs.core.root.commands`; a new one joins `AnyCommand` there and
-`_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and its line in `cfs.core.levels.TABLE`.
-`cfs.fs.root.office` joins all tables.
+To add a command:
 
-A request and its answer travel as maps, by the names of their fields (`root.Admin`,
-`root.AdminReply`). A field that comes later has a default. Fields of an answer that its reader does
-not know are passed over. An argument that a leader does not know is refused, so those that have
-their default are left out; so is what is None in an answer with `omit_defaults`.
+1. Add its request, reply and row here.
+2. Add its handler to a `table`, such as the one in `cfs.fs.root.commands.admin`. That module also
+   lists the commands that a secondary site refuses. `cfs.fs.root.office` merges all tables.
+3. If it changes the cluster, the handler proposes a command from `cfs.core.root.commands`. Add a
+   new one to `AnyCommand` there and to `_APPLY` in `cfs.core.root.machine`, with a new `LEVEL` and
+   its line in `cfs.core.levels.TABLE`.
+4. Add its command line, modelled on `cfs.cli.commands.admin`, and run `make man`.
 
-`node` is a name or an id, times are wall clock milliseconds. Every command raises Malformed for an
-argument that is missing, unknown or impossible, and the errors of any call to a leader.
+Requests and replies are encoded as maps keyed by field name (`root.Admin`, `root.AdminReply`). A
+field added later needs a default. Unknown reply fields are ignored. A leader refuses unknown
+arguments, so arguments at their default are omitted, as are None values in a reply with
+`omit_defaults`.
+
+`node` is a name or an id, and times are wall-clock milliseconds. Every command raises Malformed for
+a missing, unknown or invalid argument, and the errors of any call to a leader.
 """
 
 from __future__ import annotations
@@ -30,18 +33,18 @@ A = TypeVar("A", bound=msgspec.Struct)
 
 
 class Request(msgspec.Struct, Generic[A], frozen=True, kw_only=True, omit_defaults=True):
-    """The arguments of a command that is answered by an `A`."""
+    """Base class for the arguments of a command whose reply has type `A`."""
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True):
-    """It is done, and there is no more to say."""
+    """An empty reply that signals success."""
 
 
 # --- tokens
 
 
 class Token(msgspec.Struct, frozen=True, kw_only=True):
-    """A token; `token_id` names it in lists, in hexadecimal."""
+    """A join token; `token_id` is its hexadecimal identifier in listings."""
 
     token: str
     token_id: str
@@ -49,15 +52,15 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TokenCreate(Request[Token], frozen=True, kw_only=True):
-    """Make a token to join with. Raises Refused for a second site while the level is too low."""
+    """Create a join token. Raises Refused for a site token if the feature level is too low."""
 
     role: str
     valid_s: int | None = None
-    """None: an hour."""
+    """The token's lifetime in seconds; None means one hour."""
 
 
 class TokenRevoke(Request[Done], frozen=True, kw_only=True):
-    """Have a token let nobody in any more. Raises NotFound."""
+    """Revoke a join token. Raises NotFound."""
 
     token_id: str
 
@@ -73,7 +76,7 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tokens(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that are remembered."""
+    """All join tokens on record."""
 
     tokens: tuple[TokenRow, ...]
 
@@ -86,7 +89,7 @@ class TokenList(Request[Tokens], frozen=True, kw_only=True):
 
 
 class NodeRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A node; `serial` is its certificate's, in hexadecimal."""
+    """A node in a listing; `serial` is its certificate's serial number in hexadecimal."""
 
     node: int
     name: str
@@ -110,7 +113,7 @@ class NodeList(Request[Nodes], frozen=True, kw_only=True):
 
 
 class StateOfNode(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node was set to; `node` is its id."""
+    """A node's id and its new state."""
 
     node: int
     state: str
@@ -130,7 +133,7 @@ class NodeId(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSet(Request[NodeId], frozen=True, kw_only=True):
-    """Change a node's address, failure domain or weight; what is left out stays.
+    """Change a node's address, failure domain or weight; omitted values are unchanged.
 
     Raises NotFound, and Refused when fewer domains would be left than placement groups need.
     """
@@ -149,25 +152,25 @@ class NodeName(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DrainCheck(Request[Done], frozen=True, kw_only=True):
-    """Raise Refused when a drain of this node would leave too few, NotFound."""
+    """Check that draining a node would leave enough nodes. Raises Refused, NotFound."""
 
     node: int | str
 
 
 class DrainUndo(Request[NodeName], frozen=True, kw_only=True):
-    """Use a node again; its drain job is cancelled. Raises Refused unless it is being drained."""
+    """Cancel a node's drain and return it to service. Raises Refused unless it is draining."""
 
     node: int | str
 
 
 class NodeRemove(Request[NodeName], frozen=True, kw_only=True):
-    """Forget a node. Raises Refused while it is in or still holds something, NotFound."""
+    """Remove a node from the cluster. Raises NotFound, or Refused if it is `in` or holds data."""
 
     node: int | str
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
-    """A placement group's member that moves, between nodes by name."""
+    """A planned move of one placement group member between two named nodes."""
 
     group: int
     source: str = msgspec.field(name="from")
@@ -175,7 +178,7 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Share(msgspec.Struct, frozen=True, kw_only=True):
-    """How many placement groups a node has, and will have."""
+    """The number of placement groups on a node before and after a rebalance."""
 
     name: str
     domain: str
@@ -184,23 +187,23 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What a rebalance would do."""
+    """The moves that a rebalance would make, and their outcome."""
 
     moves: tuple[Move, ...]
     nodes: tuple[Share, ...]
     bytes: int
-    """An estimate of what moves."""
+    """The estimated number of bytes to move."""
     crowded: int
-    """Groups with more members in a unit, as a rack, than there must be."""
+    """The number of groups with more members than necessary in one unit, such as a rack."""
     parity: int
     levels: tuple[tuple[int, str, int], ...]
-    """Afterwards, as `cfs.core.place.domains.exposure` tells them."""
+    """Fault tolerance per topology level after the rebalance; see `place.domains.exposure`."""
     replicas: int
-    """Metadata replicas that move."""
+    """The number of metadata replicas to move."""
 
 
 class RebalancePlan(Request[Plan], frozen=True, kw_only=True):
-    """Plan a rebalance; with a `node`, as if that had this domain and weight. Raises NotFound."""
+    """Plan a rebalance, optionally assuming a new domain and weight for `node`. Raises NotFound."""
 
     node: int | str | None = None
     domain: str | None = None
@@ -217,11 +220,11 @@ class ProfileInForce(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProfileGet(Request[ProfileInForce], frozen=True, kw_only=True):
-    """Tell the profile."""
+    """Return the current erasure profile."""
 
 
 class ProfileSet(Request[ProfileInForce], frozen=True, kw_only=True):
-    """Change the profile for what is written from now on.
+    """Change the erasure profile for new writes.
 
     Raises Refused when there are fewer failure domains than it needs.
     """
@@ -237,7 +240,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SettingsGet(Request[Settings], frozen=True, kw_only=True):
-    """Tell the settings."""
+    """Return the cluster settings."""
 
 
 class SettingSet(Request[Settings], frozen=True, kw_only=True):
@@ -251,7 +254,7 @@ class SettingSet(Request[Settings], frozen=True, kw_only=True):
 
 
 class CertificateRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate; `serial` in hexadecimal, `node` 0 for who is none."""
+    """A certificate in a listing; `serial` is hexadecimal, and `node` is 0 for non-nodes."""
 
     serial: str
     role: str
@@ -262,7 +265,7 @@ class CertificateRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Certificates(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that are remembered."""
+    """All certificates on record."""
 
     certificates: tuple[CertificateRow, ...]
 
@@ -272,34 +275,34 @@ class CertificateList(Request[Certificates], frozen=True, kw_only=True):
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):
-    """How many certificates were in force until now."""
+    """The number of certificates that the command revoked."""
 
     revoked: int
 
 
 class Revoke(Request[Revoked], frozen=True, kw_only=True):
-    """Refuse one certificate, or all of a node, or all of who has this name and role.
+    """Revoke certificates by serial number, by node, or by name and role.
 
     Raises NotFound when there is none.
     """
 
     serial: str | None = None
-    """In hexadecimal; it may be on no record."""
+    """The serial number in hexadecimal; it need not be on record."""
     node: int | str | None = None
     name: str = ""
     role: str = ""
 
 
 class Readmitted(msgspec.Struct, frozen=True, kw_only=True):
-    """The certificate that counts again, in hexadecimal."""
+    """The hexadecimal serial number of the readmitted certificate."""
 
     serial: str
 
 
 class Readmit(Request[Readmitted], frozen=True, kw_only=True):
-    """Put a certificate on record again that an older version has forgotten.
+    """Restore the record of a certificate that an older release discarded.
 
-    Raises NotFound unless its holder has asked to come back since this leader took over.
+    Raises NotFound unless its holder has tried to reconnect since this leader was elected.
     """
 
     name: str
@@ -307,55 +310,55 @@ class Readmit(Request[Readmitted], frozen=True, kw_only=True):
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """The version of the authority, or of the volume key, from now on."""
+    """The new version number of the CA or the volume key."""
 
     version: int
 
 
 class AuthorityRotate(Request[Version], frozen=True, kw_only=True):
-    """Have a second certificate authority trusted.
+    """Start a CA rotation by adding a second trusted CA.
 
-    This and the next two steps raise Refused until every node has renewed its certificate after
-    the step before, which nodes do by themselves within seconds.
+    This step and the next two raise Refused until every node has renewed its certificate after the
+    previous step. Nodes do so automatically within seconds.
     """
 
 
 class AuthoritySwitch(Request[Version], frozen=True, kw_only=True):
-    """Have the second authority issue. Raises Refused as `AuthorityRotate`."""
+    """Start issuing certificates from the new CA. Raises Refused as `AuthorityRotate` does."""
 
 
 class AuthorityRetire(Request[Version], frozen=True, kw_only=True):
-    """Forget the first authority. Raises Refused as `AuthorityRotate`."""
+    """Stop trusting the old CA. Raises Refused as `AuthorityRotate` does."""
 
 
 class KeyRotate(Request[Version], frozen=True, kw_only=True):
-    """Make a new volume key: what is written from now on is sealed with it."""
+    """Create a new volume key, which encrypts all data written from now on."""
 
 
 # --- jobs
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A long operation, what it is to do, and how far it is."""
+    """A background job with its parameters and progress."""
 
     id: int
     kind: str
     spec: dict[str, Any] | None = None
-    """In the kind's own words; None, and left out: not for who asked."""
+    """The parameters specific to the job's kind; omitted if the caller may not see them."""
     state: str
     done: int
     total: int
-    """0: not known yet."""
+    """The total amount of work, or 0 if it is not known yet."""
     unit: str
-    """What `done` and `total` count."""
+    """The unit of `done` and `total`."""
     speed: float
-    """Units a second."""
+    """The job's speed in units per second."""
     eta_s: int | None
     rate: int
-    """Most bytes a second; 0: no bound."""
+    """The rate limit in bytes per second; 0 means unlimited."""
     findings: int
     message: str
-    """What it is doing, for people."""
+    """A human-readable description of the job's current activity."""
     last_error: str
     started_by: str
     started_ms: int
@@ -370,16 +373,19 @@ class JobId(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobStart(Request[JobId], frozen=True, kw_only=True):
-    """Start a job. Raises Refused while the same is being done, and what its kind says."""
+    """Start a job.
+
+    Raises Refused if an identical job is active, or an error specific to its kind.
+    """
 
     kind: str
     spec: dict[str, Any] = {}
     rate: int | None = None
-    """Bytes a second, 0 without bound; None: the kind's own."""
+    """The rate limit in bytes per second; 0 is unlimited, None the default for the kind."""
 
 
 class Jobs(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that are remembered, oldest first."""
+    """All jobs on record, oldest first."""
 
     jobs: tuple[Job, ...]
 
@@ -389,13 +395,13 @@ class JobList(Request[Jobs], frozen=True, kw_only=True):
 
 
 class JobNow(msgspec.Struct, frozen=True, kw_only=True):
-    """A job as it is now."""
+    """The current state of a job."""
 
     job: Job
 
 
 class JobGet(Request[JobNow], frozen=True, kw_only=True):
-    """Tell of one job. Raises NotFound."""
+    """Return the state of one job. Raises NotFound."""
 
     id: int
 
@@ -403,37 +409,38 @@ class JobGet(Request[JobNow], frozen=True, kw_only=True):
 class JobControl(Request[JobNow], frozen=True, kw_only=True):
     """Pause, resume or cancel a job, or set its rate.
 
-    Raises NotFound, and Refused for one that is over.
+    Raises NotFound, and Refused for a job that has ended.
     """
 
     id: int
     action: str
     """`pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
-    """With the action `rate` only: bytes a second, 0 without bound."""
+    """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
 
 
 # --- quotas
 
 
 class QuotaJob(msgspec.Struct, frozen=True, kw_only=True):
-    """The job that brings a limit into force; 0: nothing has to be waited for."""
+    """The job that applies a quota change, or 0 if there is nothing to wait for."""
 
     job: int
 
 
 class QuotaSet(Request[QuotaJob], frozen=True, kw_only=True):
-    """Limit a tree, a user or a group. What is left out stays; `quota.UNLIMITED` is no limit.
+    """Set the quota of a directory tree, a user or a group.
 
-    Raises Refused for a tree in another that has a quota, and while the quota is being removed.
+    Omitted limits are unchanged, and `quota.UNLIMITED` removes a limit. Raises Refused for a tree
+    nested in another quota tree, and while the quota is being removed.
     """
 
     kind: int
-    """Of `cfs.core.api.quota`: TREE, USER or GROUP."""
+    """The quota type: TREE, USER or GROUP from `cfs.core.api.quota`."""
     id: int
-    """The inode of the tree's top, or the number of the user or group."""
+    """The inode number of the tree's root, or the uid or gid."""
     name: str = ""
-    """For people; of the first call for a quota."""
+    """The quota's display name; only the call that creates the quota sets it."""
     bytes: int | None = None
     bytes_soft: int | None = None
     inodes: int | None = None
@@ -442,24 +449,24 @@ class QuotaSet(Request[QuotaJob], frozen=True, kw_only=True):
 
 
 class QuotaRemove(Request[QuotaJob], frozen=True, kw_only=True):
-    """Take a limit away. Raises NotFound."""
+    """Remove a quota. Raises NotFound."""
 
     kind: int
     id: int
 
 
 class QuotaRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a tree, a user or a group uses; of one that is limited also the rest."""
+    """The usage of a tree, user or group, with its limits if it has a quota."""
 
     kind: str
     id: int
     bytes: int
     inodes: int
     promised: int
-    """Bytes that clients may still write, however low the limit is by now: used, for others."""
+    """Bytes reserved by clients: counted as used, and writable even if the limit drops."""
     name: str | None = None
     gone: bool | None = None
-    """The tree's top was removed."""
+    """Whether the tree's root directory was removed."""
     state: str | None = None
     bytes_hard: int | None = None
     bytes_soft: int | None = None
@@ -467,24 +474,24 @@ class QuotaRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     inodes_soft: int | None = None
     grace_s: int | None = None
     bytes_over_ms: int | None = None
-    """Since when it is over the soft limit; 0: it is not."""
+    """The time at which usage exceeded the soft limit, or 0 if it is within the limit."""
     inodes_over_ms: int | None = None
 
 
 class Quotas(msgspec.Struct, frozen=True, kw_only=True):
-    """By kind and number."""
+    """Quota rows, sorted by type and id."""
 
     quotas: tuple[QuotaRow, ...]
 
 
 class QuotaList(Request[Quotas], frozen=True, kw_only=True):
-    """List what is limited; with `everybody` what every user and group uses, too."""
+    """List the quotas; with `everybody`, also the usage of every user and group."""
 
     everybody: bool = False
 
 
 class Miscount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a shard counts wrongly: bytes and inodes, as `counted` and as `found`."""
+    """A mismatch between a shard's quota counters and a recount, as (bytes, inodes)."""
 
     shard: int
     kind: str | None = None
@@ -492,18 +499,18 @@ class Miscount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     counted: tuple[int, int] | None = None
     found: tuple[int, int] | None = None
     busy: bool = False
-    """Clients change the shard all the time: nothing else is known of it."""
+    """Whether the shard changed too often to be checked; the counts are then absent."""
 
 
 class QuotaCounts(msgspec.Struct, frozen=True, kw_only=True):
-    """Every difference, and how many inodes were counted."""
+    """The result of a quota check: all mismatches and the number of inodes counted."""
 
     wrong: tuple[Miscount, ...]
     inodes: int
 
 
 class QuotaCheck(Request[QuotaCounts], frozen=True, kw_only=True):
-    """Count everything afresh and compare."""
+    """Recount quota usage and compare it with the stored counters."""
 
 
 # --- snapshots and trash
@@ -522,7 +529,7 @@ class SnapshotCreate(Request[Taken], frozen=True, kw_only=True):
 
     name: str
     scope: int = ROOT_INO
-    """The inode of the directory that it is of."""
+    """The inode number of the directory to snapshot."""
     path: str = "/"
     local: bool = False
     """Keep it at this site alone. At a secondary every new snapshot is local."""
@@ -544,18 +551,18 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotSchedule(Request[Kept], frozen=True, kw_only=True):
-    """Have snapshots of a directory taken by themselves. Raises Refused for too many schedules."""
+    """Set a directory's snapshot schedule. Raises Refused if there are too many schedules."""
 
     scope: int = ROOT_INO
     path: str = "/"
     keep: dict[str, int]
-    """How many of which: `hourly`, `daily`...; empty: no schedule any more."""
+    """Snapshots to keep per period (`hourly`, `daily`, ...); empty removes the schedule."""
     local: bool = False
-    """As in `SnapshotCreate`."""
+    """Whether the scheduled snapshots stay at this site; see `SnapshotCreate.local`."""
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """What is kept of a directory."""
+    """The snapshot schedule of a directory."""
 
     scope: int
     path: str
@@ -564,7 +571,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Schedules(msgspec.Struct, frozen=True, kw_only=True):
-    """All of them."""
+    """All snapshot schedules."""
 
     schedules: tuple[Schedule, ...]
 
@@ -574,13 +581,13 @@ class ScheduleList(Request[Schedules], frozen=True, kw_only=True):
 
 
 class TrashKept(msgspec.Struct, frozen=True, kw_only=True):
-    """How long the trash keeps what is removed; 0: it goes at once."""
+    """The trash retention time in seconds; 0 means that the trash is disabled."""
 
     keep_s: int
 
 
 class TrashKeep(Request[TrashKept], frozen=True, kw_only=True):
-    """Say how long the trash keeps what is removed; None: only tell."""
+    """Set the trash retention time, or only return it if `keep_s` is None."""
 
     keep_s: int | None = None
 
@@ -589,14 +596,14 @@ class TrashKeep(Request[TrashKept], frozen=True, kw_only=True):
 
 
 class S3Secret(msgspec.Struct, frozen=True, kw_only=True):
-    """Both halves of an access key."""
+    """An S3 access key id and its secret."""
 
     access: str
     secret: str
 
 
 class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
-    """Make an access key; the fields are those of `s3.Key`. Raises Refused for too many."""
+    """Create an S3 access key with the fields of `s3.Key`. Raises Refused if there are too many."""
 
     user: str
     uid: int
@@ -625,7 +632,7 @@ class S3KeyRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class S3Keys(msgspec.Struct, frozen=True, kw_only=True):
-    """All of them."""
+    """All S3 access keys."""
 
     keys: tuple[S3KeyRow, ...]
 
@@ -635,7 +642,10 @@ class S3KeyList(Request[S3Keys], frozen=True, kw_only=True):
 
 
 class S3BucketSet(Request[Done], frozen=True, kw_only=True):
-    """Change a bucket's settings; what is left out stays. Raises Refused for too many."""
+    """Change a bucket's settings; omitted values are unchanged.
+
+    Raises Refused if too many buckets have settings.
+    """
 
     name: str
     path: str | None = None
@@ -657,7 +667,7 @@ class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class S3Buckets(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that have settings."""
+    """The buckets that have settings."""
 
     buckets: tuple[S3BucketRow, ...]
 
@@ -682,11 +692,11 @@ class S3DefaultsSet(Request[S3Defaults], frozen=True, kw_only=True):
     private: bool
 
 
-# --- what is going on
+# --- diagnostics
 
 
 class FindingRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a scrub or a check found."""
+    """A problem found by a scrub or a consistency check."""
 
     what: str
     kind: str
@@ -697,25 +707,25 @@ class FindingRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     seen_ms: int
     count: int
     files: tuple[str, ...] | None = None
-    """Those at risk, when they were asked for."""
+    """The paths of the files at risk, if requested."""
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """The oldest first, and how many more were not kept."""
+    """Scrub findings, oldest first, and the number dropped because the list was full."""
 
     findings: tuple[FindingRow, ...]
     overflow: int
 
 
 class FindingList(Request[Findings], frozen=True, kw_only=True):
-    """List what is wrong; with `all` also what was, with `files` which files are at risk."""
+    """List open findings; `all` adds resolved ones, and `files` adds the files at risk."""
 
     all: bool = False
     files: bool = False
 
 
 class EventRow(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that happened."""
+    """One entry of the cluster's event log."""
 
     number: int
     at_ms: int
@@ -724,21 +734,21 @@ class EventRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Events(msgspec.Struct, frozen=True, kw_only=True):
-    """The oldest first, and the number of the latest there is."""
+    """Cluster events, oldest first, and the number of the newest event in the log."""
 
     events: tuple[EventRow, ...]
     last: int
 
 
 class EventList(Request[Events], frozen=True, kw_only=True):
-    """Tell what happened after the event with this number; None: the latest `limit`."""
+    """List the events after number `after`, or the newest `limit` events if it is None."""
 
     after: int | None = None
     limit: int = 50
 
 
 class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
-    """What one client or user asked for, or what was asked in one directory; a second."""
+    """Per-second request statistics for one client, user, directory or method."""
 
     key: str
     ops: float
@@ -748,7 +758,7 @@ class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
-    """The busiest first, by dimension; `silent`: nodes that did not answer."""
+    """Request statistics by dimension, busiest first; `silent` lists unresponsive nodes."""
 
     silent: tuple[str, ...]
     client: tuple[UsageRow, ...]
@@ -758,11 +768,11 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Top(Request[Usage], frozen=True, kw_only=True):
-    """Tell what the cluster was asked for in the last seconds."""
+    """Return the cluster's request statistics for the last few seconds."""
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """A client and what it holds, as `insight.HolderInfo`."""
+    """A client with its leases and locks on an inode; see `insight.HolderInfo`."""
 
     session: int
     name: str
@@ -771,23 +781,23 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A segment that a file has bytes in."""
+    """A segment that stores part of a file."""
 
     segment: str
     form: str
-    """`3 copies` or `2+1`."""
+    """The segment's redundancy, such as `3 copies` or `2+1`."""
     bytes: int
-    """Of this file."""
+    """The number of the file's bytes in this segment."""
     extents: int
     fragments: dict[str, tuple[str, ...]]
-    """Nodes, by the index of the fragment that they have."""
+    """The nodes that store each fragment, by fragment index."""
     belongs_on: tuple[str, ...]
     survives: int
-    """How many more fragments may be lost; below 0: it cannot be read now."""
+    """How many more fragments may be lost; negative if the segment is unreadable now."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """All that is known of an inode; of a regular file also where its bytes are."""
+    """Diagnostic details of an inode, including data placement for a regular file."""
 
     ino: int
     kind: str
@@ -799,26 +809,26 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replicas: tuple[str, ...]
     holders: tuple[Holder, ...]
     waits: tuple[str, ...]
-    """What a read would wait for."""
+    """The conditions that would currently block a read."""
     bytes: dict[str, int] | None = None
-    """By the kind of extent."""
+    """The file's byte counts by extent kind."""
     segments: tuple[SegmentRow, ...] | None = None
     segments_not_shown: int | None = None
     survives: int | msgspec.UnsetType | None = msgspec.UNSET
-    """The least of all segments; None: there is none."""
+    """The lowest fault tolerance among the file's segments; None without segments."""
     nodes: dict[str, float | None] | None = None
-    """Milliseconds that each storage node took to answer; None: it did not."""
+    """Each storage node's response time in milliseconds; None if it did not respond."""
     slow: dict[str, float | None] | None = None
 
 
 class Explain(Request[Explained], frozen=True, kw_only=True):
-    """Explain a file, by its path in the file system, also in a snapshot. Raises NotFound."""
+    """Return diagnostic details for a path, which may be in a snapshot. Raises NotFound."""
 
     path: str
 
 
 class Resolved(msgspec.Struct, frozen=True, kw_only=True):
-    """What is at a path."""
+    """The inode that a path resolves to."""
 
     ino: int
     directory: bool
@@ -834,42 +844,44 @@ class Resolve(Request[Resolved], frozen=True, kw_only=True):
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a cluster stands between two levels (`cfs.core.levels`)."""
+    """The progress of an upgrade between feature levels (`cfs.core.levels`)."""
 
     level: int
     newest: int
-    """What the software of its root leader runs at."""
+    """The highest feature level that the root leader's software supports."""
     older: tuple[str, ...]
-    """Nodes whose software does not run at `newest`."""
+    """Nodes whose software does not support the feature level `newest`."""
     away: tuple[str, ...]
-    """Nodes that are not heard, so nobody knows."""
+    """Nodes that are offline, so that their software version is unknown."""
     mounts: tuple[str, ...]
-    """Mounts that are connected and do not run at `newest`; a few of them."""
+    """A sample of the connected mounts that do not support the feature level `newest`."""
     behind: tuple[str, ...]
-    """Nodes that have not taken `level` on yet."""
+    """Nodes that have not adopted the cluster's feature level yet."""
 
 
 class UpgradeStatus(Request[Standing], frozen=True, kw_only=True):
-    """Tell how far an upgrade is."""
+    """Return the progress of an upgrade."""
 
 
 class UpgradeFinish(Request[Standing], frozen=True, kw_only=True):
-    """Raise the cluster's level: older software is refused from then on.
+    """Raise the cluster's feature level, after which older software is refused.
 
-    Raises Refused while a node runs it or is away; with `shut_out` mounts that do are no obstacle.
+    Raises Refused while a node is offline or runs older software. Mounts that run older software
+    also block the upgrade, unless `shut_out` is set.
     """
 
     shut_out: bool = False
 
 
-# --- another site
+# --- site replication
 
 
 class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
-    """What this site does, `writes`, `follows` or `aside`, and what it knows of the other one.
+    """This site's role and the state of replication with its peer.
 
-    `peer` is empty where there is no other. The newest moment of the writing site that is whole at
-    the other one was at `moment_ms` and came at `arrived_ms`; `behind_ms` is None before the first.
+    `role` is `writes` (primary), `follows` (secondary) or `aside` (diverged). `peer` is empty if
+    there is no other site. The newest recovery point that is complete at the secondary was taken at
+    `moment_ms` and arrived at `arrived_ms`. `behind_ms` is None before the first one.
     """
 
     name: str
@@ -880,17 +892,17 @@ class SiteStanding(msgspec.Struct, frozen=True, kw_only=True):
     arrived_ms: int = 0
     behind_ms: int | None = None
     said: str
-    """The same for people; empty when there is nothing to say."""
+    """A human-readable summary of the replication state; may be empty."""
     paused: bool = False
     """Replication is paused, at either site."""
     rate: int = 0
-    """The rate limit in force, in bytes a second; 0: none."""
+    """The effective replication rate limit in bytes per second; 0 means unlimited."""
     full: bool = False
     """The secondary has no space for the next recovery point."""
 
 
 class SiteStatus(Request[SiteStanding], frozen=True, kw_only=True):
-    """Tell how far the sites are apart."""
+    """Return this site's role and the replication lag."""
 
 
 class SiteReplication(Request[SiteStanding], frozen=True, kw_only=True):
@@ -898,19 +910,19 @@ class SiteReplication(Request[SiteStanding], frozen=True, kw_only=True):
 
     paused: bool | None = None
     rate: int | None = None
-    """Bytes a second; 0: no limit."""
+    """The replication rate limit in bytes per second; 0 means unlimited."""
 
 
 class SiteInvite(Request[Token], frozen=True, kw_only=True):
-    """Make an invitation for a site that is to follow this one. Raises Refused."""
+    """Create an invitation for a secondary site. Raises Refused."""
 
     site: str
     valid_s: int | None = None
-    """None: an hour."""
+    """The invitation's lifetime in seconds; None means one hour."""
 
 
 class Writer(msgspec.Struct, frozen=True, kw_only=True):
-    """The site that writes by now, the other one, and how much of what that one took is missing."""
+    """The result of a failover: the new primary, its peer, and the span of lost writes."""
 
     name: str
     lost_ms: int
@@ -918,17 +930,20 @@ class Writer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteFailover(Request[Writer], frozen=True, kw_only=True):
-    """Have a site write. Raises Refused where that loses something, unless it is accepted."""
+    """Promote a site to primary.
+
+    Raises Refused if that loses writes, unless `accept_loss` is set.
+    """
 
     site: str
     accept_loss: bool = False
 
 
 class SiteFailback(Request[JobId], frozen=True, kw_only=True):
-    """Bring back the site that was lost: a job, and one that is not over goes on."""
+    """Start a failback job for the old primary, or resume an unfinished one."""
 
     rate: int | None = None
-    """Bytes a second, 0 without bound."""
+    """The failback's rate limit in bytes per second; 0 means unlimited."""
     dry_run: bool = False
     """Change nothing: the result of the job is the plan."""
     no_merge: bool = False
@@ -938,21 +953,21 @@ class SiteFailback(Request[JobId], frozen=True, kw_only=True):
 
 
 class Forgotten(msgspec.Struct, frozen=True, kw_only=True):
-    """The site that is left, and the one that is let in no more."""
+    """The remaining site and the peer site that was removed."""
 
     name: str
     peer: str
 
 
 class SiteForget(Request[Forgotten], frozen=True, kw_only=True):
-    """Be the only site again. Raises Refused where that loses something, unless it is accepted."""
+    """Remove the peer site. Raises Refused if that loses writes, unless `accept_loss` is set."""
 
     site: str
     accept_loss: bool = False
 
 
 class ConflictDetail(msgspec.Struct, frozen=True, kw_only=True):
-    """What the old primary did to a path, and why that was set aside."""
+    """The old primary's change to a path, and the reason why it was not merged."""
 
     change: str
     reason: str
@@ -965,9 +980,9 @@ class Conflicts(msgspec.Struct, frozen=True, kw_only=True):
 
     conflicts: tuple[tuple[str, str], ...]
     details: tuple[ConflictDetail, ...] = ()
-    """One for each conflict; older leaders send none."""
+    """The details of each conflict; older leaders send none."""
     cursor: str = ""
-    """Asks for the next page; empty after the last one."""
+    """The cursor for the next page; empty after the last page."""
 
 
 class SiteConflicts(Request[Conflicts], frozen=True, kw_only=True):
@@ -985,11 +1000,11 @@ class SiteResolve(Request[JobId], frozen=True, kw_only=True):
     """Make each path exactly what the old primary had, including files that it did not change."""
 
 
-# --- collection
+# --- garbage collection
 
 
 class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A garbage round: how many segments go, and the nodes that have not deleted them yet."""
+    """A garbage collection round: its segment count and the nodes yet to delete them."""
 
     round: int
     phase: str
@@ -998,21 +1013,21 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rounds(msgspec.Struct, frozen=True, kw_only=True):
-    """Those that are not closed, oldest first."""
+    """The open garbage collection rounds, oldest first."""
 
     rounds: tuple[RoundRow, ...]
 
 
 class RoundList(Request[Rounds], frozen=True, kw_only=True):
-    """List the garbage rounds."""
+    """List the open garbage collection rounds."""
 
 
 class Collect(Request[Done], frozen=True, kw_only=True):
-    """Begin a garbage pass now."""
+    """Start a garbage collection pass now."""
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
-    """One row."""
+    """An administrative command's name, request type and reply type."""
 
     name: str
     request: type[Request[Any]]
@@ -1091,20 +1106,20 @@ assert len(BY_NAME) == len(BY_REQUEST) == len(COMMANDS)
 
 
 def plain(message: msgspec.Struct) -> dict[str, Any]:
-    """Give a request or an answer, or a part of one, as the map that travels."""
+    """Convert a request, a reply or a nested struct to the map that is sent on the wire."""
     value: dict[str, Any] = msgspec.to_builtins(message, builtin_types=(bytes,))
     return value
 
 
 def pack(request: Request[Any]) -> Admin:
-    """Give the message that asks for this."""
+    """Wrap a request in the `root.admin` RPC message."""
     return Admin(command=BY_REQUEST[type(request)].name, arguments=plain(request))
 
 
 def unpack(request: Request[A], reply: AdminReply) -> A:
-    """Read the answer to a request. Raises Malformed."""
+    """Decode the reply to a request. Raises Malformed."""
     command = BY_REQUEST[type(request)]
     try:
         return msgspec.convert(reply.value, cast("type[A]", command.answer))
     except msgspec.ValidationError as error:
-        raise Malformed(f"the answer to {command.name}: {error}") from error
+        raise Malformed(f"cannot decode the reply to {command.name}: {error}") from error

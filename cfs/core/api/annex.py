@@ -17,7 +17,7 @@ ANNEX_LEVEL = 4
 UPLOADS = b"uploads"
 """The subdirectory of an annex whose files never go to the trash."""
 TRASHED_PREFIX = b".s3-"
-"""Begins the name that any other file of an annex has in the trash."""
+"""The name prefix in the trash of annex files outside `UPLOADS`."""
 
 IN_ANNEX = 1 << 12
 """Inode flag of an annex and of the directories below it."""
@@ -28,7 +28,7 @@ EXEMPT = 1 << 13
 class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="annex"):
     """Create the annex of a directory: owned by root, mode 0700, in the directory's shard.
 
-    Answers the annex, then the directory. Raises EEXIST, ENOENT, ENOTDIR, EDQUOT.
+    Returns the annex, then the directory. Raises EEXIST, ENOENT, ENOTDIR, EDQUOT.
     """
 
     LEVEL: ClassVar[int] = ANNEX_LEVEL
@@ -44,7 +44,7 @@ class MakeAnnex(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 class SetExempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="exempt"):
     """Stop or resume counting a file against quotas, while another file takes over its bytes.
 
-    A quota never refuses it. Answers the inode. Raises ENOENT, EISDIR.
+    A quota never refuses it. Returns the inode. Raises ENOENT, EISDIR.
     """
 
     LEVEL: ClassVar[int] = ANNEX_LEVEL

@@ -1,4 +1,4 @@
-"""What a directory entry and an inode show of themselves; `cfs.core.api.meta` gives them on."""
+"""Inode attributes, directory entries and credentials; re-exported by `api.meta`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from cfs.core.api.protection import Protection
 from cfs.core.levels import Since
 
 TIME_MAX = (1 << 63) - 1
-"""Times that are stored, nanoseconds since the epoch, lie between this and as much below zero."""
+"""The largest absolute value of a stored timestamp, in nanoseconds since the epoch."""
 
 
 class Caller(msgspec.Struct, frozen=True, array_like=True):
-    """On whose behalf something is done; what that may do is decided by `core.meta.access`."""
+    """The credentials of the user behind an operation; `core.meta.access` checks them."""
 
     uid: int = 0
     gid: int = 0
@@ -41,21 +41,21 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     btime_ns: int
     generation: int
     version: int
-    """Rises with every change of attributes or data."""
+    """A counter that increases with every change of attributes or data."""
     data_version: int
-    """Rises with every change of data or size."""
+    """A counter that increases with every change of data or size."""
     parent: int = 0
-    """Directories: the parent directory. Others: 0."""
+    """The parent of a directory; 0 for other file types."""
     target: bytes = b""
-    """Symbolic links: where they point."""
+    """The target of a symbolic link."""
     acl: bytes = b""
-    """The access list, as far as the mode does not say it; see `core.meta.acl`."""
+    """The part of the access ACL that the mode does not express; see `core.meta.acl`."""
     default_acl: bytes = b""
-    """Directories: the list that what is made in them inherits."""
+    """A directory's default ACL, which new inodes in it inherit."""
     project: int = 0
-    """The quota tree it belongs to, by the inode of its top; 0: none."""
+    """The root inode of the quota tree that contains this inode, or 0."""
     charged: int = 0
-    """Files: the size that room was promised for; see `cfs.core.api.quota`."""
+    """The file size up to which quota is reserved; see `cfs.core.api.quota`."""
     protection: Annotated[Protection | None, Since(4)] = None
     """File attributes (chattr), retention and legal hold; see `core.meta.protection`."""
 
@@ -68,5 +68,5 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     kind: int
     """File type bits (`S_IFMT`) of the inode."""
     cookie: int
-    """Where a listing continues after this entry: stable while others change the directory."""
+    """The readdir position after this entry; stable under concurrent directory changes."""
     attr: Attr | None = None

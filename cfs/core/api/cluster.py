@@ -1,7 +1,7 @@
-"""The cluster map: what every process must know to find the others.
+"""The cluster map, which every process uses to locate nodes, shards and data.
 
-One value, replaced as a whole, owned by the root group. `epoch` rises with every change; every
-RPC carries the sender's epoch.
+The root group owns the map and replaces it as a whole. `epoch` increases with every change, and
+every RPC carries the sender's epoch.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import msgspec
 
 
 class NodeState(enum.StrEnum):
-    """Where a node stands in its life."""
+    """The lifecycle state of a node."""
 
     JOINING = "joining"
     IN = "in"
@@ -22,7 +22,7 @@ class NodeState(enum.StrEnum):
 
 
 class Role(enum.StrEnum):
-    """What a certificate lets its holder do."""
+    """The role in a certificate, which determines its holder's permissions."""
 
     META = "meta"
     STORAGE = "storage"
@@ -31,7 +31,7 @@ class Role(enum.StrEnum):
     ADMIN = "admin"
     ENROL = "enrol"
     READER = "reader"
-    """A client that may change nothing."""
+    """A read-only client."""
     SITE = "site"
     """Another site; see `cfs.fs.root.sites`."""
 
@@ -49,7 +49,7 @@ class Profile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A meta or storage node."""
+    """A metadata or storage node."""
 
     node_id: int
     name: str
@@ -62,11 +62,11 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     weight: float = 1.0
     """Relative capacity."""
     serial: int = 0
-    """Serial number of the certificate in force."""
+    """The serial number of the node's current certificate."""
 
 
 class ShardPlacement(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Which meta nodes hold replicas of a Raft group (`group` 0 is the root group)."""
+    """The metadata nodes that hold replicas of a Raft group (0 is the root group)."""
 
     group: int
     voters: tuple[int, ...]
@@ -74,10 +74,11 @@ class ShardPlacement(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A placement group changes one member: what `source` keeps goes to `target`.
+    """The replacement of one placement group member: fragments move from source to target.
 
-    Until `switched` the group's list still names the source. Afterwards it names the target, and
-    what the source took before it knew is still there. Without a target (0) the source only leaves.
+    Until `switched`, the group's list still names the source. Afterwards it names the target, but
+    the source still holds fragments that it accepted before it learned of the switch. If `target`
+    is 0, the source leaves without a replacement.
     """
 
     group: int
@@ -88,7 +89,7 @@ class Move(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Everything above, at one epoch."""
+    """The cluster's nodes, Raft groups and data placement at one epoch."""
 
     epoch: int
     cluster_id: bytes
@@ -97,25 +98,27 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shard_count: int
     profile: Profile
     key_version: int
-    """Version of the volume key that new chunks are sealed with."""
+    """The version of the volume key that encrypts new chunks."""
     nodes: tuple[Node, ...]
     groups: tuple[ShardPlacement, ...]
     placement: tuple[tuple[int, ...], ...]
-    """For each placement group the storage nodes in fragment order: `profile.total` of them, or
-    fewer while there are fewer domains; empty before any storage node is in."""
+    """The storage nodes of each placement group, in fragment order.
+
+    A list has `profile.total` nodes, or fewer while there are fewer failure domains. Empty before
+    any storage node is in.
+    """
     revoked: tuple[int, ...] = ()
-    """Serial numbers of certificates that are refused."""
+    """The serial numbers of revoked certificates."""
     authority: int = 0
-    """Rises when the trusted authorities change: everybody renews its certificate then."""
+    """A counter of changes to the trusted CAs; each one triggers certificate renewal."""
     moves: tuple[Move, ...] = ()
-    """At most one a placement group."""
+    """The member moves in progress, at most one per placement group."""
     list_epochs: tuple[int, ...] = ()
-    """The epoch since which each placement list is what it is: nobody may write to the group by an
-    older map."""
+    """The epoch of each placement list's last change; writes under older maps are refused."""
     level: int = 1
-    """What may be written and said; see `cfs.core.levels`."""
+    """The cluster's feature level; see `cfs.core.levels`."""
     follows: str = ""
-    """The site that writes, if it is another: nothing may be changed here."""
+    """The name of the primary site if this site is read-only, otherwise empty."""
 
     def node(self, node_id: int) -> Node | None:
         """Find a node."""

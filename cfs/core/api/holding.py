@@ -1,4 +1,4 @@
-"""Operations on what a session holds: WRITE leases, and inode numbers for what it makes."""
+"""Operations that acquire and release WRITE leases and reserve inode numbers."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import msgspec
 
 
 class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="acquire"):
-    """Take the WRITE lease on an inode (others are recalled first). ENOENT when it is gone.
+    """Acquire the WRITE lease on an inode, after other sessions' leases are recalled.
 
-    On `more` too, where others have no lease, or give it back within a moment. Answers the inodes
-    that are held now.
+    Also acquires the inodes in `more` that other sessions do not lease or release promptly. Returns
+    the inodes now held. Raises ENOENT if `ino` no longer exists.
     """
 
     ino: int
@@ -17,15 +17,15 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="a
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="release"):
-    """Give WRITE leases back (or down to READ, which the leader tracks).
+    """Release WRITE leases, or downgrade them to READ, which the leader tracks.
 
-    Unknown ones are no error.
+    Leases that are not held are ignored.
     """
 
     inos: tuple[int, ...]
 
 
 class ReserveInos(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reserve"):
-    """Reserve inode numbers of this shard, in a row; what is never used is lost. Raises EINVAL."""
+    """Reserve consecutive inode numbers of this shard; unused ones are lost. Raises EINVAL."""
 
     count: int

@@ -1,4 +1,4 @@
-"""Messages that tell operators what is going on in a node."""
+"""Diagnostic messages: lease holders, request statistics and state export."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ import msgspec
 
 
 class GetHolders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard's leader who holds what on an inode."""
+    """Ask a shard leader for the sessions that hold leases or locks on an inode."""
 
     shard: int
     ino: int
 
 
 class HolderInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A client and what it holds; `silent_s`: since it last renewed, -1 where that is not known."""
+    """A client with its leases and locks on an inode.
+
+    `silent_s` is the time since its last renewal, or -1 if that is unknown.
+    """
 
     session: int
     name: str
@@ -22,50 +25,54 @@ class HolderInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetHoldersReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Everybody with a lease, a pin or a lock, and what a read would wait for now."""
+    """All holders of a lease, pin or lock, and the conditions that would block a read."""
 
     holders: tuple[HolderInfo, ...]
     waits: tuple[str, ...] = ()
 
 
 KEEP_OPEN = -1
-"""A `sequence` that asks for no piece, only that the stream stays open. Nodes that do not know it
-raise NotFound, and the stream is as it was."""
+"""The `sequence` value that keeps an export stream open without fetching data.
+
+Older nodes raise NotFound and leave the stream unchanged.
+"""
 
 
 class ExportState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Begin (`token` 0) or go on with a stream of a group's whole state, for a backup.
+    """Open (`token` 0) or continue a stream of a Raft group's state, for a backup.
 
-    The answer's payload is a piece of records as snapshots have them; empty at the end. The piece
-    given last may be asked for again. Raises NotLeader, NotFound when the stream is not open any
-    more.
+    The reply's payload is a batch of records in the Raft snapshot format, empty at the end. The
+    last batch may be requested again. Raises NotLeader, or NotFound if the stream is closed.
     """
 
     group: int
     token: int = 0
     sequence: int = 0
     mark: int = 0
-    """Another site asks for what both sites have, as of this mark: see `fs.meta.state.moment`."""
+    """The recovery point whose replicated records the peer site requests.
+
+    See `cfs.fs.meta.state.moment`.
+    """
     since: int = 0
-    """An earlier mark: only what changed from there on, if that is known."""
+    """An earlier recovery point: export only the changes since then, if they are known."""
 
 
 class ExportStateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The stream's token; at first also its kind (`fs.meta.state.snapshot.Header`)."""
+    """An export stream's token; the first reply adds a `fs.meta.state.snapshot.Header`."""
 
     token: int
     header: bytes = b""
     end: bool = False
     whole: bool = True
-    """False: only what changed since the mark asked for."""
+    """Whether the export is full rather than incremental."""
 
 
 class GetUsage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a node what it was asked for lately."""
+    """Ask a node for its recent request statistics."""
 
 
 class UsageRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Requests of one kind: by `method`, `client`, `user` or `directory` (an inode)."""
+    """Request totals for one `method`, `client`, `user` or `directory` (an inode)."""
 
     dimension: str
     key: str
@@ -73,11 +80,11 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     bytes_in: int
     bytes_out: int
     seconds: float
-    """Sum of what each took."""
+    """The sum of the requests' latencies."""
 
 
 class UsageReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Rows over the last `window_s` seconds."""
+    """Request statistics for the last `window_s` seconds."""
 
     window_s: float
     rows: tuple[UsageRow, ...]

@@ -1,7 +1,8 @@
-"""Messages of journals: a small `fsync` in one round trip. `cfs.fs.meta.journal` has the rules.
+"""Journal messages, which make a small `fsync` durable in one round trip.
 
-A *journal* is what one client has synced of one file and not committed yet: numbered records, which
-the client itself sends to the replicas of the file's shard.
+A *journal* holds the writes to one file that one client has synced but not yet committed. It
+consists of numbered records, which the client sends directly to the replicas of the file's shard.
+`cfs.fs.meta.journal` describes the protocol.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ import msgspec
 from cfs.core.api.meta import Commit
 
 RECORDS_MAX = 128
-"""Of one journal: all are replayed in one entry of the log, and everybody waits for that."""
+"""The most records per journal; replay is one log entry, which blocks the shard."""
 EXTENTS_MAX = 64
-"""Of one record, likewise."""
+"""The most extents per journal record, which also limits the replay time."""
 
 
 class JournalId(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Names a journal by what it builds on; it ends, for good, when any of that changes."""
+    """Identifies a journal by its base state; any change to that state ends the journal."""
 
     LEVEL: ClassVar[int] = 3
 
@@ -31,36 +32,37 @@ class JournalId(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class JournalRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What one `fsync` made durable: a commit whose extents are inline, or holes."""
+    """The writes made durable by one `fsync`: a commit with only inline extents and holes."""
 
     journal: JournalId
     number: int
-    """Its place in the journal, from 0; the next is sent when this one is durable."""
+    """The record's position in the journal, from 0; the next is sent once it is durable."""
     at: int
     """An index of the shard's log at which the journal had begun."""
     commit: Commit
 
 
 class RecordKept(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The record is on this replica's disk, and was taken in this term.
+    """A replica's acknowledgement that it accepted a journal record in `term` and synced it.
 
-    It is durable when the leader and a majority of `voters` have said so of one term.
+    The record is durable once the leader and a majority of `voters` acknowledge it in the same
+    term.
     """
 
     term: int
     voters: tuple[int, ...] = ()
-    """Told by the leader alone."""
+    """The shard's voting members; only the leader reports them."""
 
 
 class Collect(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The leader of `term` asks a replica for its records; it takes no more for earlier terms."""
+    """Ask a replica for its journal records and fence it against terms before `term`."""
 
     group: int
     term: int
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The answer; a `doubtful` replica may have lost some."""
+    """A replica's journal records; a recovering (`doubtful`) replica may have lost some."""
 
     records: tuple[JournalRecord, ...]
     doubtful: bool

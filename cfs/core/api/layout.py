@@ -1,4 +1,4 @@
-"""Messages that ask a shard where the bytes of many files are."""
+"""Messages that fetch the extents of many files from a shard in one request."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ class Layouts(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     inos: tuple[int, ...]
     length: int
     xattr: bytes = b""
-    """An extended attribute that is wanted, too."""
+    """The name of an extended attribute to return for each file."""
 
 
 class LayoutsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Those that could be told at once, with READ leases; bounded in bytes."""
+    """The layouts available without waiting, with READ leases, up to a size limit."""
 
     layouts: tuple[LayoutReply, ...]
     xattrs: tuple[bytes | None, ...] | None = None
-    """Of each the attribute that was asked for; None for all: the leader does not know how."""
+    """The requested extended attribute of each file; None from an older leader."""

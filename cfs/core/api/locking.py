@@ -1,16 +1,17 @@
-"""Messages of advisory file locks: flock and POSIX byte ranges.
+"""Messages for advisory file locks: flock and POSIX byte-range locks.
 
-An *owner* is a session and the number its kernel knows the owner by (a process's open files for
-POSIX locks, an open file description for OFD locks and flock); the two *flavours*, flock and POSIX,
-do not see each other. A range is `[start, end]`, both ends in it, as `struct fuse_file_lock` has
-it; a flock covers `[0, OFFSET_MAX]`.
+An *owner* is a session plus its kernel's lock owner id (a process's file table for POSIX locks, an
+open file description for OFD locks and flock). The two *flavours*, flock and POSIX, do not conflict
+with each other. A range `[start, end]` is inclusive, as in `struct fuse_file_lock`; a flock covers
+`[0, OFFSET_MAX]`.
 
-Taking a lock is a numbered operation like any other (`Lock`) and never waits. Who wants to wait
-first waits for its turn (`LockWait`, without a number: numbers left open for hours would keep
-every later answer of the session), then sends the `Lock`.
+`Lock` is a numbered operation like any other and never blocks. A blocking caller first waits for
+its turn with `LockWait`, then sends `Lock`. `LockWait` has no sequence number, because a number
+left open for hours would force the shard to retain every later reply of the session.
 
-Who holds WRITE on a file may keep the locks on it to itself: nobody else gets any. `GetLock` and
-`LockWait` have that lease recalled, and with it comes what was locked (`Lock.held`).
+A client with the WRITE lease on a file may manage the file's locks locally, and no other client is
+granted any. `GetLock` and `LockWait` recall that lease, which makes the client register its local
+locks (`Lock.held`).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ OFFSET_MAX = (1 << 63) - 1
 
 
 class LockKind(enum.IntEnum):
-    """What is asked of a range; the numbers are Linux's `F_RDLCK`, `F_WRLCK`, `F_UNLCK`."""
+    """The lock type; the values are Linux's `F_RDLCK`, `F_WRLCK` and `F_UNLCK`."""
 
     READ = 0
     WRITE = 1
@@ -31,12 +32,14 @@ class LockKind(enum.IntEnum):
 
 
 class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock"):
-    """Make `[start, end]` of an owner be of `kind`, NONE to unlock: all of it or nothing.
+    """Atomically set an owner's lock on `[start, end]` to `kind`; NONE unlocks.
 
-    What the owner held there is split, joined, converted. Raises EAGAIN (detail `session`, `owner`,
-    `start`, `end`, `kind`, `pid` of one that conflicts; none of them when waiters come first;
-    `keeper`, a session, where that holds WRITE: ask with `GetLock`, then again), EINVAL, ENOENT,
-    ENOLCK (too many).
+    The owner's existing locks are split, merged or converted. Raises EINVAL, ENOENT, ENOLCK (too
+    many locks) or EAGAIN. The detail of EAGAIN is one of:
+
+    * `session`, `owner`, `start`, `end`, `kind` and `pid` of a conflicting lock;
+    * `keeper`, the session that holds the WRITE lease: call `GetLock`, then retry;
+    * empty, if waiters have priority.
     """
 
     ino: int
@@ -47,12 +50,14 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     pid: int = 0
     flock: bool = False
     waits: bool = False
-    """The caller can wait: whoever has waited longer for what conflicts goes first. Who cannot
-    gives way only to one whose turn has come."""
+    """Whether the caller can block, and so queues behind earlier conflicting waiters.
+
+    A non-blocking caller yields only to a waiter whose turn has come.
+    """
     yields: bool = False
-    """Set by the leader: somebody goes first; refuse it."""
+    """Set by the leader to refuse the lock because a waiter has priority."""
     held: bool = False
-    """The owner has it already, under the client's WRITE lease: it overtakes nobody."""
+    """Whether the lock is already held under the client's WRITE lease, so it never queues."""
 
 
 class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -66,11 +71,11 @@ class LockHolder(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     pid: int
     flock: bool = False
     name: str = ""
-    """Of the client, in answers to `GetLock`."""
+    """The client's name; set in replies to `GetLock`."""
 
 
 class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask what would stand in the way of a lock, as F_GETLK does. Raises ENOENT."""
+    """Find a lock that conflicts with the given one, as F_GETLK does. Raises ENOENT."""
 
     shard: int
     session: int
@@ -85,24 +90,24 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetLockReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`holder` None: nothing would."""
+    """The conflicting lock; `holder` is None if there is no conflict."""
 
     at: int
     holder: LockHolder | None
 
 
 class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Wait in line for a lock; answered when its turn has come, or after a while in any case.
+    """Queue for a lock; the reply comes when it is the caller's turn, or after a timeout.
 
-    Turns go first come, first served, by how long ago each began to wait. Whoever is told
-    `granted` has a few seconds to send its `Lock`, whoever is not asks again to keep its place.
-    Raises EDEADLK (POSIX), ENOLCK (too many wait).
+    Waiters are served in the order in which they began to wait. After `granted` the client has a
+    few seconds to send `Lock`; otherwise it repeats the request to keep its position. Raises
+    EDEADLK (POSIX locks) or ENOLCK (too many waiters).
     """
 
     shard: int
     session: int
     ticket: int
-    """Names this wait among all of the session."""
+    """Identifies this lock wait within the session."""
     ino: int
     owner: int
     kind: int
@@ -110,19 +115,19 @@ class LockWait(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     end: int = OFFSET_MAX
     flock: bool = False
     waited_ms: int = 0
-    """Since the wait began: keeps the order across a change of leader."""
+    """The time waited so far, which preserves the queue order across a leader change."""
     leave: bool = False
-    """Give the place up."""
+    """Whether to leave the wait queue."""
 
 
 class LockWaitReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`granted`: send the `Lock` now."""
+    """The outcome of a lock wait; if `granted`, the client sends `Lock` now."""
 
     granted: bool
 
 
 class LockEdge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A POSIX owner that waits, and the owners (session, number) whose locks are in its way."""
+    """A wait-for edge: a blocked POSIX owner and the (session, owner) pairs blocking it."""
 
     session: int
     owner: int
@@ -131,13 +136,13 @@ class LockEdge(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class LockGraph(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A shard's leader to that of shard 0: all who have waited long."""
+    """A shard's long lock waits, sent to the leader of shard 0 for deadlock detection."""
 
     shard: int
     edges: tuple[LockEdge, ...]
 
 
 class LockGraphReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Waits (session, ticket) of the shard that close a circle: they end with EDEADLK."""
+    """The shard's waits (session, ticket) that close a cycle and must fail with EDEADLK."""
 
     victims: tuple[tuple[int, int], ...]

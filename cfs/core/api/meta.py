@@ -6,7 +6,7 @@ without being granted leases, *renews* its session, and answers *recalls* the le
 Lease modes on an inode (one lease covers attributes, and for a directory all its entries,
 absent ones too; for a file its extents and data; for both the extended attributes):
 
-    READ   shared: what was learnt may be cached
+    READ   shared: the client may cache what it reads
     WRITE  exclusive: changes are made at the client first; on a directory a *delegation*
     OPEN   a pin: an unlinked inode lives until it is dropped; never recalled, never conflicts
 
@@ -20,7 +20,7 @@ from typing import Annotated, Any, ClassVar, TypeAlias
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are given on
+# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.annex import MakeAnnex as MakeAnnex
 from cfs.core.api.annex import SetExempt as SetExempt
 from cfs.core.api.attr import Attr as Attr
@@ -54,7 +54,7 @@ from cfs.core.levels import Since
 
 
 class Lease(enum.IntEnum):
-    """Lease modes, to be joined; see the module. No `IntFlag`: its `&` takes ten times as long."""
+    """Lease modes as combinable bits. Not an `IntFlag`, whose `&` is ten times slower."""
 
     NONE = 0
     READ = 1
@@ -63,7 +63,7 @@ class Lease(enum.IntEnum):
 
 
 class ExtentKind(enum.IntEnum):
-    """Where the bytes of an extent are."""
+    """The storage type of an extent: a hole, a chunk in a segment, or inline data."""
 
     HOLE = 0
     CHUNK = 1
@@ -82,7 +82,7 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     kind: ExtentKind = ExtentKind.HOLE
     chunk_id: bytes = b""
     raw: int = 0
-    """Plain length of the whole chunk."""
+    """The plaintext length of the whole chunk."""
     skip: int = 0
     key_version: int = 0
     segment: bytes = b""
@@ -91,31 +91,32 @@ class Extent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parity: int = 0
     segment_length: int = 0
     at: int = 0
-    """Offset of the sealed chunk in the segment."""
+    """The offset of the encrypted chunk in the segment."""
     stored: int = 0
-    """Sealed length."""
+    """The length of the encrypted chunk."""
     inline: bytes = b""
-    """The sealed chunk itself, when INLINE."""
+    """The encrypted chunk itself, for an INLINE extent."""
     inline_id: int = 0
-    """Names the stored sealed bytes within the inode; assigned by the shard."""
+    """Identifies the stored inline chunk within the inode; assigned by the shard."""
 
 
 # --- mutations ---------------------------------------------------------------------------------
 
 
 class Op(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=True):
-    """Base of the operations that go through Raft.
+    """Base class of the operations that are replicated through Raft.
 
-    `caller`: for whom, where that is to be checked; None: it is not. Raises EACCES, EPERM.
+    If an operation has a `caller`, the shard checks that user's permissions and raises EACCES or
+    EPERM. None skips the check.
     """
 
 
 class Create(Op, frozen=True, kw_only=True, tag="create"):
-    """Make a file, directory, symlink or node in `parent`, its inode in the parent's shard.
+    """Create a file, directory, symlink or special file in `parent` and its shard.
 
-    Raises ENOENT (parent gone), ENOTDIR, EEXIST (detail `attr`: who is there), ENAMETOOLONG,
-    EMLINK, EINVAL. `mode` has the type bits. A setgid parent passes its group on, and to
-    directories its setgid bit. With `lease` the creating session gets these modes on the new inode.
+    `mode` includes the type bits. A setgid parent passes on its group and, to directories, its
+    setgid bit. The creating session gets the modes in `lease` on the new inode. Raises ENOENT (no
+    parent), ENOTDIR, EEXIST (detail `attr`: the existing inode), ENAMETOOLONG, EMLINK, EINVAL.
     """
 
     parent: int
@@ -127,25 +128,25 @@ class Create(Op, frozen=True, kw_only=True, tag="create"):
     target: bytes = b""
     lease: int = 0
     ino: int = 0
-    """A number of `ReserveInos` for the new inode, in this shard; 0: the shard takes one."""
+    """An inode number from `ReserveInos` in this shard, or 0 to let the shard allocate one."""
     time_ns: int = 0
-    """When it happened, as its client showed it under a delegation; 0: when it is applied."""
+    """The timestamp that the client assigned under a delegation; 0 uses the apply time."""
     umask: int = 0
-    """Taken from the mode where the directory has no default access list."""
+    """The umask, applied to the mode unless the directory has a default ACL."""
     caller: Caller | None = None
 
 
 class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):
-    """Remove a name that is not a directory. Raises ENOENT, EISDIR."""
+    """Remove the directory entry of a non-directory. Raises ENOENT, EISDIR."""
 
     parent: int
     name: bytes
     ino: int = 0
-    """Who must be there; else ESTALE. 0: whoever is."""
+    """The inode that the entry must refer to (otherwise ESTALE); 0 accepts any."""
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
-    """The sender is an S3 gateway, which may change names of locked files; so too below."""
+    """Set by an S3 gateway, which may unlink, link and rename locked files."""
 
 
 class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
@@ -154,13 +155,13 @@ class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
     parent: int
     name: bytes
     ino: int = 0
-    """Who must be there; else ESTALE. 0: whoever is."""
+    """The inode that the entry must refer to (otherwise ESTALE); 0 accepts any."""
     time_ns: int = 0
     caller: Caller | None = None
 
 
 class Link(Op, frozen=True, kw_only=True, tag="link"):
-    """Give a non-directory another name. Raises EEXIST, ENOENT, EPERM (directory), EMLINK."""
+    """Create a hard link. Raises EEXIST, ENOENT, EPERM (directory), EMLINK."""
 
     ino: int
     parent: int
@@ -182,19 +183,19 @@ class Rename(Op, frozen=True, kw_only=True, tag="rename"):
     new_name: bytes
     flags: int = 0
     ino: int = 0
-    """Who must be moved; else ESTALE. 0: whoever it is."""
+    """The inode expected at the old name (otherwise ESTALE); 0 accepts any."""
     replaces: int = -1
-    """Who must be at the new name, 0: nobody; else ESTALE. -1: whoever is."""
+    """The inode expected at the new name (otherwise ESTALE); 0 expects none, -1 any."""
     time_ns: int = 0
     caller: Caller | None = None
     keeps_versions: Annotated[bool, Since(4)] = False
 
 
 class SetAttr(Op, frozen=True, kw_only=True, tag="setattr"):
-    """Change attributes; None leaves one as it is. ctime becomes the operation's time.
+    """Change inode attributes; None leaves one unchanged. Sets ctime.
 
-    The group bits of `mode` are the mask of an access list. A new owner or group takes set-id bits
-    away. `size` truncates or extends with a hole. Raises EFBIG, EINVAL, EISDIR, ENOENT.
+    The group bits of `mode` are the ACL mask. A new owner or group clears the set-id bits. `size`
+    truncates the file or extends it with a hole. Raises EFBIG, EINVAL, EISDIR, ENOENT.
     """
 
     ino: int
@@ -207,15 +208,15 @@ class SetAttr(Op, frozen=True, kw_only=True, tag="setattr"):
     time_ns: int = 0
     caller: Caller | None = None
     now: bool = False
-    """The times given are of this moment: who may write may set both."""
+    """Whether both times are the current time, so that write permission suffices."""
     drop_ids: bool = False
-    """Set-id bits go, as when a file is written by others than root."""
+    """Whether to clear the set-id bits, as after a write by a user other than root."""
 
 
 class SetXattr(Op, frozen=True, kw_only=True, tag="setxattr"):
     """Set an extended attribute; `flags`: 1 CREATE, 2 REPLACE. Raises EEXIST, ENODATA, E2BIG...
 
-    Those named in `core.meta.acl` are the inode's access lists.
+    The attributes named in `core.meta.acl` hold the inode's ACLs.
     """
 
     ino: int
@@ -236,12 +237,12 @@ class RemoveXattr(Op, frozen=True, kw_only=True, tag="rmxattr"):
 
 
 class Commit(Op, frozen=True, kw_only=True, tag="commit"):
-    """Replace ranges of a file by `extents` (ordered, disjoint, not nec. adjacent).
+    """Replace ranges of a file with `extents`, which are sorted and disjoint.
 
-    `size` is the new size at least (None: grows only as the extents reach). Requires the WRITE
-    lease (else ESTALE). Raises Condemned when a segment may no longer be referred to. Gaps that
-    growth leaves are holes. ctime becomes `ctime_ns`, the time of the write, if that is later;
-    None: `mtime_ns`, which may have been set since.
+    `size` is the minimum new size; with None the file grows only to the end of the extents. Gaps
+    left by growth become holes. ctime advances to `ctime_ns`, the time of the write, or if that is
+    None to `mtime_ns`, which may have been set since. Requires the WRITE lease (otherwise ESTALE).
+    Raises Condemned if a segment may no longer be referenced.
     """
 
     ino: int
@@ -277,13 +278,13 @@ ClientOp: TypeAlias = (
     | Release | ReserveInos | Lock | CopyRange | MakeOrphan | Charge | Protect
     | MakeAnnex | SetExempt
 )  # fmt: skip
-"""Each has its row in `cfs.core.meta.operations`."""
+"""Any client mutation; each has a row in `cfs.core.meta.operations`."""
 
 
 class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Apply operations in order, each exactly once, in one Raft entry when they can be.
 
-    `first_seq` numbers `ops[0]`, the next ones follow. Every answer below `acked` has been seen.
+    Operations are numbered from `first_seq`. The client has received every reply below `acked`.
     """
 
     shard: int
@@ -292,41 +293,50 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     acked: int
     ops: tuple[ClientOp, ...]
     caller: Caller = Caller()
-    """Not looked at: operations carry their own. Older log entries and clients have it."""
+    """Unused credentials, kept for older log entries and clients; operations carry theirs."""
     chained: bool = False
-    """Behind the first operation that fails, all fail with EIO."""
+    """Whether all operations after the first failed one fail with EIO."""
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The answer to one operation: an error, or the attributes of every inode it changed."""
+    """The result of one operation: an error, or the attributes of the changed inodes."""
 
     error: list[Any] | None = None
-    """`CfsError.to_wire()`."""
+    """The error, as encoded by `CfsError.to_wire()`."""
     attrs: tuple[Attr, ...] = ()
-    """Create, Link: the inode first, then the directory. Unlink, Rmdir: the removed inode (with
-    its new nlink) first, then the directory. Rename: moved, old directory, new directory, then the
-    replaced inode if any. Others: the inode. Cross-shard ones likewise, or none at all: when
-    nothing had to be done, or when whoever drove it is gone; the effect is there all the same."""
+    """The attributes of the changed inodes, in an order that depends on the operation.
+
+    Create, Link    the inode, the directory
+    Unlink, Rmdir   the removed inode with its new nlink, the directory
+    Rename          the moved inode, the old and new directories, the replaced inode if any
+    others          the inode
+
+    A cross-shard operation returns none if it had nothing to do or its driver died. It has still
+    taken effect.
+    """
     ino: int = 0
-    """ReserveInos: the first number. A cross-shard Create: the new inode."""
+    """The first inode number from ReserveInos, or the new inode of a cross-shard Create."""
 
 
 class MutateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Answers in the order of the operations."""
+    """The results of a batch of operations, in order."""
 
     at: int
     results: tuple[OpResult, ...]
     limits: int = 0
-    """Version of the set of what is limited by quotas; 0: nothing ever was. See `GetLimits`."""
+    """The version of the set of quota domains; 0 if none ever existed. See `GetLimits`."""
     full: bool = False
-    """The shard's disks are full: acknowledge nothing more to programs that needs space."""
+    """Whether the shard's disks are full, so the client must refuse changes needing space."""
 
 
 # --- reads -------------------------------------------------------------------------------------
 
 
 class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Find a name. `lease` asks for READ on the directory and on the inode (if in this shard)."""
+    """Look up a directory entry.
+
+    `lease` requests READ on the directory and, if it is in this shard, on the inode.
+    """
 
     shard: int
     session: int
@@ -334,13 +344,16 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     name: bytes
     lease: bool = True
     snapshot: int = 0
-    """Epoch of the snapshot to look at, 0: none. Nothing of it is leased. Raises ESTALE."""
+    """The epoch of the snapshot to read, or 0. Snapshots have no leases. Raises ESTALE."""
     on_behalf: int = 0
-    """Of a shard that plans a change: the session that asked for it, which keeps its leases."""
+    """The session for which another shard is planning a change; its leases are not recalled."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`entry` None: the name is absent (ENOENT for a missing directory is an error instead)."""
+    """The result of a lookup; `entry` is None if the name does not exist.
+
+    A missing directory raises ENOENT instead.
+    """
 
     at: int
     entry: Entry | None
@@ -379,8 +392,8 @@ class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     limit: int
     lease: bool = True
     snapshot: int = 0
-    plain: bool = False  # names alone, and no lease but on the directory
-    ahead: bool = False  # EAGAIN where another client would have to give a lease back
+    plain: bool = False  # names only, with a lease on just the directory
+    ahead: bool = False  # prefetch: fail with EAGAIN instead of recalling a lease
 
 
 class ReadDirReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -408,7 +421,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class LayoutReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Attributes and whole extents, inline bytes included, from `offset` on.
 
-    `end` is how far the answer reaches (a reply is bounded in bytes): ask again from there.
+    A reply has a size limit. `end` is the file offset at which the next request continues.
     """
 
     at: int
@@ -429,6 +442,6 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     inodes: int
     logical_bytes: int
-    """Sum of file sizes less holes (allocated)."""
+    """The sum of the file sizes, excluding holes."""
     inline_bytes: int
-    """Sealed bytes stored in the shard itself."""
+    """The bytes of encrypted inline data stored in the shard itself."""

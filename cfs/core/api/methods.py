@@ -1,15 +1,14 @@
-"""The table of methods: number, name, messages, who may call, and whether a blind retry is safe.
+"""The RPC method table: number, name, message types, allowed callers and idempotence.
 
-To add one: its messages in a module beside this one, a row here, its function in the `handlers` of
-a service, most often `cfs.fs.meta.service`, `cfs.fs.root.service` or `cfs.fs.store.service`;
-`cfs.fs.node.meta_node` and `cfs.fs.node.storage_node` join those of all services. A node ends the
-connection at a method it does not know: so one comes with a line in `cfs.core.levels.TABLE`, and
-is called only when the cluster's map has that level.
+To add a method, define its messages in this package, add a row here, and add its function to the
+`handlers` of a service, usually `cfs.fs.meta.service`, `cfs.fs.root.service` or
+`cfs.fs.store.service`. `cfs.fs.node.meta_node` and `cfs.fs.node.storage_node` merge the handlers of
+all services. A node closes the connection on an unknown method, so a new method needs a line in
+`cfs.core.levels.TABLE` and may be called only once the cluster map has that feature level.
 
-Authorisation is by the role in the caller's certificate, checked before the message is decoded.
-`idempotent` methods may be sent again after a lost connection without asking; others carry their
-own exactly-once number. Callers check likewise whom they ask: what the root group says is believed
-of metadata nodes only.
+Authorisation uses the role in the caller's certificate and happens before the message is decoded.
+`idempotent` methods may be resent after a lost connection; the others carry their own exactly-once
+number. Callers also check the server's role: only metadata nodes may speak for the root group.
 """
 
 from __future__ import annotations
@@ -37,23 +36,23 @@ from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.formats import Format
 
 _FORMAT = Format(
-    "a request or its answer",
-    "fields that are not known are passed over, unknown methods end the connection",
+    "an RPC request or reply",
+    "unknown fields are ignored, and an unknown method closes the connection",
     levels=(),
 )
 _META, _STORAGE, _ADMIN = Role.META, Role.STORAGE, Role.ADMIN
 _USERS = frozenset({Role.CLIENT, Role.GATEWAY, Role.ADMIN})
 _NODES = frozenset({_META, _STORAGE})
 _READERS = _USERS | {Role.READER, Role.SITE}
-"""Of a reader's operations only some are taken, by `cfs.fs.meta.shard.readers`."""
+"""Roles that may read; `cfs.fs.meta.shard.readers` restricts read-only clients."""
 _ENROLLED = _READERS | _NODES
 _SITE = frozenset({Role.SITE})
 _ANSWERED_BY_METAS = ("root.", "meta.", "raft.", "site.")
-"""Whoever else answers these is taken for somebody who stands in the way of a metadata node."""
+"""Prefixes of methods that only metadata nodes may serve; other servers are impostors."""
 
 
 class Method(msgspec.Struct, frozen=True, kw_only=True):
-    """One row."""
+    """The definition of one RPC method."""
 
     number: int
     name: str
@@ -62,7 +61,7 @@ class Method(msgspec.Struct, frozen=True, kw_only=True):
     callers: frozenset[Role]
     idempotent: bool
     servers: frozenset[str]
-    """Roles that are believed when they answer."""
+    """The roles whose replies to this method are trusted."""
 
 
 class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -71,13 +70,13 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sender: int
     messages: tuple[bytes, ...]
     outcomes: tuple[bytes, ...] = ()
-    """What the sender made of entries that it tells to be committed: `fs.meta.replicas.applier`."""
+    """The sender's results of applying committed entries; see `fs.meta.replicas.applier`."""
     disk_full: bool = False
     """The sender's disk is full: see `fs.meta.log.disk_room`."""
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A piece of a group's state on its way to a replica; the payload is the piece.
+    """One piece of a Raft snapshot sent to a replica; the payload holds the data.
 
     Pieces of one `(group, index, term)` come in `sequence` order; `last` completes it. `header` is
     the encoded snapshot description, in the first piece.
@@ -98,7 +97,7 @@ class Internal(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     group: int
     command: bytes
     read: bool = False
-    """Do not propose: answer from state after a read barrier."""
+    """Whether to answer from the state after a read barrier instead of proposing."""
 
 
 class InternalReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -122,46 +121,90 @@ _ANY = _ENROLLED | _SITE
 _E = meta.Empty
 _metas = frozenset({_META})
 _writers = _USERS | _metas
-_askers = _READERS | _metas
+_readers_and_metas = _READERS | _metas
 _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 
 METHODS: tuple[Method, ...] = (
     # root
     _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL}, idempotent=True),
-    _row(2, "root.session", root.NewSession, root.NewSessionReply, _askers, idempotent=True),
-    _row(3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, _askers | _SITE,
-         idempotent=True),
+    _row(
+        2,
+        "root.session",
+        root.NewSession,
+        root.NewSessionReply,
+        _readers_and_metas,
+        idempotent=True,
+    ),
+    _row(
+        3,
+        "root.keys",
+        root.GetVolumeKeys,
+        root.GetVolumeKeysReply,
+        _readers_and_metas | _SITE,
+        idempotent=True,
+    ),
     _row(4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False),
     _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, idempotent=True),
     _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES, idempotent=True),
     _row(7, "root.status", root.GetStatus, root.Status, _ANY, idempotent=True),
     _row(8, "root.admin", root.Admin, root.AdminReply, frozenset({_ADMIN}), idempotent=False),
     _row(10, "root.findings", scrub.ReportFindings, _E, _NODES, idempotent=True),
-    _row(9, "root.snapshots", snapshots.GetSnapshots, snapshots.GetSnapshotsReply, _ANY,
-         idempotent=True),
+    _row(
+        9,
+        "root.snapshots",
+        snapshots.GetSnapshots,
+        snapshots.GetSnapshotsReply,
+        _ANY,
+        idempotent=True,
+    ),
     _row(11, "root.take", trees.TakeTree, root.AdminReply, _USERS, idempotent=True),
     _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS, idempotent=True),
     _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS, idempotent=True),
-    _row(14, "root.web", root.MakeWebCertificate, root.WebCertificate, frozenset({Role.GATEWAY}),
-         idempotent=True),
+    _row(
+        14,
+        "root.web",
+        root.MakeWebCertificate,
+        root.WebCertificate,
+        frozenset({Role.GATEWAY}),
+        idempotent=True,
+    ),
     _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas, idempotent=True),
     # metadata
-    _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _askers, idempotent=True),
-    _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _askers, idempotent=True),
-    _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _askers, idempotent=True),
-    _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _askers, idempotent=True),
-    _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _askers, idempotent=True),
-    _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _askers, idempotent=True),
+    _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas, idempotent=True),
+    _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _readers_and_metas, idempotent=True),
+    _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _readers_and_metas, idempotent=True),
+    _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _readers_and_metas, idempotent=True),
+    _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _readers_and_metas, idempotent=True),
+    _row(
+        33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _readers_and_metas, idempotent=True
+    ),
     _row(34, "meta.accessed", access_times.Accessed, _E, _USERS, idempotent=True),
-    _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _askers, idempotent=True),
-    _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _askers, idempotent=True),
-    _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _askers, idempotent=True),
-    _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _askers, idempotent=True),
-    _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _askers, idempotent=True),
-    _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _askers, idempotent=True),
-    _row(31, "meta.renew", meta.Renew, meta.RenewReply, _askers, idempotent=True),
-    _row(32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | {_ADMIN},
-         idempotent=True),
+    _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _readers_and_metas, idempotent=True),
+    _row(
+        26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _readers_and_metas, idempotent=True
+    ),
+    _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _readers_and_metas, idempotent=True),
+    _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _readers_and_metas, idempotent=True),
+    _row(
+        29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _readers_and_metas, idempotent=True
+    ),
+    _row(
+        30,
+        "meta.session",
+        meta.OpenSession,
+        meta.OpenSessionReply,
+        _readers_and_metas,
+        idempotent=True,
+    ),
+    _row(31, "meta.renew", meta.Renew, meta.RenewReply, _readers_and_metas, idempotent=True),
+    _row(
+        32,
+        "meta.holders",
+        insight.GetHolders,
+        insight.GetHoldersReply,
+        _metas | {_ADMIN},
+        idempotent=True,
+    ),
     _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers, idempotent=True),
     # between meta nodes
     _row(40, "raft.messages", RaftMessages, _E, _metas, idempotent=True),
@@ -170,36 +213,57 @@ METHODS: tuple[Method, ...] = (
     _row(43, "meta.lockgraph", LockGraph, LockGraphReply, _metas, idempotent=True),
     _row(44, "meta.digest", scrub.DigestOf, scrub.DigestReply, _metas | {_ADMIN}, idempotent=True),
     _row(45, "meta.rebuild", scrub.RebuildReplica, _E, _metas | {_ADMIN}, idempotent=True),
-    _row(46, "meta.export", insight.ExportState, insight.ExportStateReply, frozenset({_ADMIN}),
-         idempotent=True),
+    _row(
+        46,
+        "meta.export",
+        insight.ExportState,
+        insight.ExportStateReply,
+        frozenset({_ADMIN}),
+        idempotent=True,
+    ),
     _row(47, "meta.collect", journal.Collect, journal.Collected, _metas, idempotent=True),
     _row(48, "meta.replay", journal.ReplayAll, _E, _metas, idempotent=True),
     _row(52, "meta.snapshot", snapshots.TakePart, _E, _metas, idempotent=True),
     _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, idempotent=True),
     _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, idempotent=True),
-    _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _askers, idempotent=True),
+    _row(
+        55,
+        "meta.limits",
+        quota.GetLimits,
+        quota.GetLimitsReply,
+        _readers_and_metas,
+        idempotent=True,
+    ),
     _row(56, "root.room", quota.MakeRoom, quota.MakeRoomReply, _metas, idempotent=True),
     _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS, idempotent=True),
     # storage
     _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE}, idempotent=True),
     _row(61, "store.get", store.GetFragment, store.FragmentInfo, _ANY, idempotent=True),
     _row(62, "store.delete", store.DeleteSegments, _E, _metas, idempotent=True),
-    _row(63, "store.list", store.ListFragments, store.ListFragmentsReply,
-         frozenset({_META, _STORAGE, _ADMIN}), idempotent=True),
+    _row(
+        63,
+        "store.list",
+        store.ListFragments,
+        store.ListFragmentsReply,
+        frozenset({_META, _STORAGE, _ADMIN}),
+        idempotent=True,
+    ),
     _row(64, "store.find", store.FindChunks, store.FindChunksReply, _writers, idempotent=True),
     _row(65, "store.publish", store.PublishChunks, _E, _writers, idempotent=True),
     _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY, idempotent=True),
     _row(67, "store.verify", scrub.VerifyFragments, scrub.VerifyReply, _scrubbers, idempotent=True),
     _row(68, "store.prove", scrub.ProveStripes, scrub.ProveReply, _scrubbers, idempotent=True),
-    _row(69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers,
-         idempotent=True),
+    _row(
+        69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers, idempotent=True
+    ),
     _row(70, "store.forget", scrub.ForgetEntries, _E, _scrubbers, idempotent=True),
     _row(75, "store.held", moving.ListHeld, moving.ListHeldReply, _metas, idempotent=True),
     _row(76, "store.fetch", moving.FetchFragments, moving.FetchReply, _metas, idempotent=True),
     _row(77, "store.seal", moving.SealAt, _E, _metas, idempotent=True),
     _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas, idempotent=True),
-    _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN},
-         idempotent=True),
+    _row(
+        79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | {_ADMIN}, idempotent=True
+    ),
     # between sites
     _row(90, "site.moment", site.TakeMoment, site.Moment, _SITE, idempotent=True),
     _row(91, "site.state", site.GetSite, site.Site, _SITE, idempotent=True),
@@ -212,7 +276,7 @@ METHODS: tuple[Method, ...] = (
     _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE, idempotent=True),
     # server to client, on the client's own connection
     _row(80, "client.recall", meta.Recall, _E, _metas, idempotent=True),
-)  # fmt: skip
+)
 
 BY_NUMBER: dict[int, Method] = {m.number: m for m in METHODS}
 BY_NAME: dict[str, Method] = {m.name: m for m in METHODS}

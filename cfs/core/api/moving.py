@@ -1,8 +1,8 @@
-"""Messages by which fragments move between storage nodes: list, fetch, seal, drop.
+"""Messages that move fragments between storage nodes: list, fetch, fence and drop.
 
-The root leader decides (`cfs.fs.root.placement.mover`); bytes go straight from node to node.
-Two fragments are the same when their digests are: that is a hash of their form and of every block's
-checksum.
+The root leader directs the move (`cfs.fs.root.placement.mover`), and the data goes directly from
+node to node. Two fragments are identical if their digests match. A digest is a hash of the
+fragment's geometry and of every block checksum.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sealed_bytes: int
     digest: bytes
     sound: bool = True
-    """False: on a disk that takes no changes any more."""
+    """False if the fragment is on a failed disk that no longer accepts writes."""
 
 
 class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """List fragments of some placement groups, in order after `(after, after_index)`.
 
-    A page is bounded by what is looked at too: it may be empty and not the end.
+    The number of fragments scanned is limited too, so a page before the last may be empty.
     """
 
     groups: tuple[int, ...]
@@ -39,7 +39,7 @@ class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page; go on after `(after, after_index)` unless it is the end."""
+    """A page of fragments; unless `end` is set, continue after `(after, after_index)`."""
 
     fragments: tuple[Held, ...]
     end: bool
@@ -48,7 +48,7 @@ class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A fragment to have, and who is known to hold which fragment of its segment."""
+    """A fragment to fetch, with the known locations of its segment's fragments."""
 
     segment: bytes
     index: int
@@ -58,11 +58,11 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     raw_bytes: int
     sealed_bytes: int
     holders: tuple[tuple[int, int], ...]
-    """`(node, index)`, those to be asked first in front."""
+    """The sources as `(node, fragment index)` pairs, in order of preference."""
 
 
 class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Have these fragments: copy or rebuild what is missing, then read every one back.
+    """Ask a node to copy or rebuild the listed fragments if missing, then read each back.
 
     May use part of the reserve.
     """
@@ -71,26 +71,27 @@ class FetchFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class Fetched(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What became of one: the digest of what was read back from the disk, or an error."""
+    """The outcome for one fragment: the digest read back from disk, or an error."""
 
     digest: bytes = b""
     copied: int = 0
-    """Bytes that were missing."""
+    """The number of bytes that had to be copied or rebuilt."""
     error: str = ""
     lost: bool = False
-    """All that answered have too few good fragments; otherwise it may work later."""
+    """Whether the responding nodes have too few good fragments; if not, a retry may work."""
 
 
 class FetchReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One for each that was asked for, in order."""
+    """The outcome for each requested fragment, in order."""
 
     fragments: tuple[Fetched, ...]
 
 
 class SealAt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Know a map of at least this epoch, durably; everything admitted by an older one is done.
+    """Fence a storage node against writes under cluster maps older than `epoch`.
 
-    From the answer on no write by an older list of a placement group is taken, not even after a
+    The node durably records a map of at least this epoch and completes the writes admitted under
+    older maps. After the reply it accepts no write under an older placement list, even after a
     restart.
     """
 
@@ -106,7 +107,7 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class DropFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Delete single fragments that are proven elsewhere.
+    """Delete individual fragments that have a verified copy on another node.
 
     Refused for a placement group that this node is a member of.
     """
@@ -115,7 +116,7 @@ class DropFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class DropReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """How many were deleted, and how many were not the same bytes and stay."""
+    """The numbers of fragments deleted, and kept because their digests differed."""
 
     dropped: int
     kept: int = 0

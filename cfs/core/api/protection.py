@@ -18,9 +18,9 @@ class RetentionMode(enum.IntEnum):
     """Whether a retention period can end early."""
 
     GOVERNANCE = 1
-    """It can be shortened or removed with an explicit bypass."""
+    """The retention period can be shortened or removed with an explicit bypass."""
     COMPLIANCE = 2
-    """It can only be extended."""
+    """The retention period can only be extended."""
 
 
 class Retention(msgspec.Struct, frozen=True, array_like=True):
@@ -30,7 +30,7 @@ class Retention(msgspec.Struct, frozen=True, array_like=True):
 
     mode: RetentionMode
     until_ns: int
-    """Its end in nanoseconds since the epoch, by the clock of the shard's leader."""
+    """The end of retention in nanoseconds since the epoch, by the shard leader's clock."""
 
 
 class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -41,14 +41,14 @@ class Protection(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     immutable: bool = False
     append_only: bool = False
     retention: Retention | None = None
-    """Stays after the period has ended, until it is removed."""
+    """The retention period, which stays on record after it expires until it is removed."""
     legal_hold: bool = False
     anchored: bool = False
     """A directory on the path to locked files: it cannot be renamed."""
 
     @property
     def flagged(self) -> bool:
-        """Tell whether the inode is immutable or append-only."""
+        """Whether the inode is immutable or append-only."""
         return self.immutable or self.append_only
 
 

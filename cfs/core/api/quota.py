@@ -1,8 +1,8 @@
-"""Messages about quotas: room for a file to grow into, what is limited, what is used.
+"""Quota messages: reservations for file growth, limits and usage.
 
-A *domain* is what a quota is of: a directory tree (by the inode of its top), a user, a group. Room
-in a file is *charged* before bytes are accepted: until it is committed or given back it counts as
-used, so what was accepted can always be committed.
+A *domain* is the subject of a quota: a directory tree (identified by its root inode), a user or a
+group. Space for a file is *charged* (reserved) before a write is accepted. It counts as used until
+it is committed or released, so an accepted write can always be committed.
 """
 
 from __future__ import annotations
@@ -10,23 +10,23 @@ from __future__ import annotations
 import msgspec
 
 TREE, USER, GROUP = 1, 2, 3
-"""Kinds of domain."""
+"""The kinds of quota domain."""
 NAMES = {TREE: "tree", USER: "user", GROUP: "group"}
 UNLIMITED = -1
 
 
 class Domain(msgspec.Struct, frozen=True, array_like=True):
-    """What a quota is of: `id` is the inode of a tree's top, a user's or a group's number."""
+    """The subject of a quota; `id` is a tree's root inode, a uid or a gid."""
 
     kind: int
     id: int
 
 
 class Charge(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="charge"):
-    """Let a file grow up to `size`, and up to `want` where there is ample room.
+    """Reserve quota for a file to grow to `size`, or to `want` if quota is plentiful.
 
-    What is charged counts as used until it is committed, charged anew, or the WRITE lease goes, on
-    which it depends (else ESTALE). Answers the inode, with what is charged. Raises EDQUOT.
+    The reservation counts as used until it is committed or replaced, or the WRITE lease ends.
+    Requires that lease (otherwise ESTALE). Returns the inode with its reservation. Raises EDQUOT.
     """
 
     ino: int
@@ -35,20 +35,20 @@ class Charge(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="ch
 
 
 class GetLimits(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask a shard which domains are limited."""
+    """Ask a shard which trees, users and groups have quotas."""
 
     shard: int
 
 
 class GetLimitsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`version` rises with every change; see `MutateReply.limits`."""
+    """The domains with quotas; `version` increases on each change (`MutateReply.limits`)."""
 
     version: int
     domains: tuple[Domain, ...]
 
 
 class Want(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Room that an operation needs in a domain."""
+    """The bytes and inodes that an operation needs in one quota domain."""
 
     domain: Domain
     bytes: int
@@ -56,26 +56,26 @@ class Want(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class MakeRoom(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader for more of a quota in a shard that has not enough of it left."""
+    """Ask the root leader to increase a shard's share of a quota."""
 
     shard: int
     wants: tuple[Want, ...]
 
 
 class MakeRoomReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Whether all of it is there now."""
+    """Whether all the requested quota is now available to the shard."""
 
     made: bool
 
 
 class GetQuota(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask what a directory tree may hold and holds."""
+    """Ask for the quota limits and usage of a directory tree."""
 
     tree: int
 
 
 class GetQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Limits (-1: none) and what counts as used."""
+    """A tree's quota limits (-1 means unlimited) and its usage."""
 
     bytes_max: int
     inodes_max: int

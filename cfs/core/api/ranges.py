@@ -1,4 +1,4 @@
-"""Operations on ranges of files, and on files without a name."""
+"""Operations that copy file ranges and create unnamed files."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from cfs.core.api.attr import Caller
 
 
 class CopyRange(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="copy"):
-    """Let `[to, to + length)` of a file be the bytes of another (or itself) of the same shard.
+    """Copy a byte range by reference within one file or between files of the same shard.
 
-    By reference: chunks are shared, holes stay holes, sealed inline bytes are copied. Less where
-    the source ends. Requires the WRITE lease on `ino` (else ESTALE). Raises EXDEV (another shard),
-    EINVAL (overlap), EISDIR, EFBIG, E2BIG (too many extents for one entry: copy less, or bytes),
-    Condemned. Answers the target, then the source.
+    The target range is `[to, to + length)`, or less if the source ends earlier. Chunks are shared,
+    holes stay holes, and encrypted inline data is copied. Requires the WRITE lease on `ino`
+    (otherwise ESTALE). Returns the target, then the source. Raises EXDEV (another shard), EINVAL
+    (overlap), EISDIR, EFBIG, Condemned, or E2BIG (too many extents for one log entry: copy a
+    smaller range, or copy the bytes).
     """
 
     ino: int
@@ -25,10 +26,10 @@ class CopyRange(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class MakeOrphan(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="orphan"):
-    """Make a regular file without a name in `parent`'s shard; it lives while somebody pins it.
+    """Create an unnamed regular file in `parent`'s shard, which exists while it is pinned.
 
-    `lease` as in `Create`, OPEN among them. `linkable`: `Link` may give it its first name. Answers
-    the inode. Raises ENOENT, ENOTDIR, EINVAL.
+    `lease` is as in `Create` and includes OPEN. If `linkable`, `Link` may give the file its first
+    name. Returns the inode. Raises ENOENT, ENOTDIR, EINVAL.
     """
 
     parent: int

@@ -11,13 +11,13 @@ from cfs.core.api.s3 import Access
 from cfs.core.api.store import StoreStat
 
 NOT_TOLD = -1
-"""An answer of an older version, which does not know the question."""
+"""The value of a reply field that an older release does not report."""
 
 
 class GetMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask any meta node for the cluster map; answered from its applied state.
 
-    With `repairing`, a segment, only the root leader answers: it says who repairs that one now.
+    With `repairing`, a segment, only the root leader answers: it names the node repairing it.
     """
 
     have_epoch: int = 0
@@ -30,19 +30,19 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     map: ClusterMap | None
     root_leader: int | None = None
     now_ms: int = 0
-    """Wall time where it was answered; 0: not told."""
+    """The responder's wall-clock time, or 0 if not reported."""
     repairer: int = NOT_TOLD
-    """The storage node that was asked to repair the segment named, 0: none."""
+    """The storage node assigned to repair the requested segment, or 0."""
 
 
 class NewSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask for a session id, never given before. `client` names the asker to operators."""
+    """Ask for a new, unique session id. `client` is the name shown to operators."""
 
     client: str
 
 
 class NewSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The id."""
+    """The new session id."""
 
     session: int
 
@@ -51,17 +51,17 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask for the volume keys (clients and gateways only)."""
 
     access: bool = False
-    """For the table of S3 access, too; not for readers."""
+    """Whether to include the S3 access table; not available to read-only clients."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Version to 32-byte key."""
+    """The 32-byte volume keys by version."""
 
     keys: dict[int, bytes]
     access: Access | None = None
-    """None too from a leader of a version without S3."""
+    """The S3 access table; None if not requested or if the leader predates S3."""
     cuts: int = 0
-    """Seed of the places where files are cut into chunks (`cfs.core.data.chunking`)."""
+    """The seed for content-defined chunk boundaries (`cfs.core.data.chunking`)."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -95,22 +95,23 @@ class EnrolReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class MasterKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Between metadata nodes: keep these master keys beside yours, durably; the answer has yours.
+    """Exchange master keys between metadata nodes.
 
-    Raises Unavailable while another than these takes the place of the one in force.
+    The receiver durably stores these keys beside its own and replies with its own. Raises
+    Unavailable while a key other than these is replacing the current one.
     """
 
     keys: tuple[bytes, ...] = ()
     alone: bool = False
-    """Everything is open to these: a node that cannot see that itself gives the others up."""
+    """Whether these keys unwrap every secret; a node unable to check then drops its others."""
 
 
 class RenewCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Sign `csr` for the caller's own identity and role, for another term.
+    """Renew the caller's certificate by signing `csr` for the same identity and role.
 
-    A metadata node may have one made for an administrator instead: `administrator` is the name.
-    `interim`: for minutes only, by a metadata node that does not lead, because the leader runs an
-    older version and does not let in whose certificate has ended.
+    A metadata node may instead request a certificate for the administrator named in
+    `administrator`. An `interim` certificate is valid for minutes only. A metadata node that is not
+    the leader issues it when the leader runs an older release that rejects expired certificates.
     """
 
     csr: bytes
@@ -119,9 +120,9 @@ class RenewCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
 
 
 class MakeWebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Sign `csr` for an address that programs from outside reach by https: names or IP addresses.
+    """Sign `csr` as an HTTPS server certificate for the given host names or IP addresses.
 
-    It speaks for no member of the cluster.
+    The certificate does not identify a cluster member.
     """
 
     csr: bytes
@@ -129,7 +130,7 @@ class MakeWebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=T
 
 
 class WebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """PEM."""
+    """An HTTPS server certificate in PEM format."""
 
     certificate: bytes
 
@@ -147,7 +148,7 @@ class GroupLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A node is alive and how it is."""
+    """A node's periodic liveness and health report."""
 
     node_id: int
     epoch: int
@@ -161,17 +162,17 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     meta_state_bytes: int = 0
     counters: dict[str, int] = {}
     full: str = ""
-    """What a metadata node's disk has no room for."""
+    """Describes what a metadata node's disk has no free space for; otherwise empty."""
     unreached: dict[int, str] = {}
     """Other nodes that this one cannot reach, and why; see `cfs.fs.membership.reach`."""
     now_ms: int = 0
-    """Wall time there; 0: not told."""
+    """The sender's wall-clock time, or 0 if not reported."""
     newest: int = 1
-    """The highest level that its software runs at; see `cfs.core.levels`."""
+    """The highest feature level that the node's software supports."""
     level: int = 1
-    """What it has taken on of the cluster's level."""
+    """The feature level that the node has adopted."""
     older_mounts: tuple[str, ...] = ()
-    """Mounts connected to a metadata node whose software does not run at `newest`; some of them."""
+    """A sample of this metadata node's mounts that do not support feature level `newest`."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -179,7 +180,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     epoch: int
     ahead_ms: int = 0
-    """How far the caller's clock is ahead of those of most nodes; below 0: behind."""
+    """The offset of the caller's clock from most nodes' clocks; negative if it is behind."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -191,16 +192,16 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     address: str
     state: str
     seen_ms_ago: int | None
-    """None: not since the leader took over."""
+    """The age of the last heartbeat; None if there was none since the leader's election."""
     heartbeat: Heartbeat | None
 
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader how the cluster is."""
+    """Ask the root leader for the cluster status."""
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A background job: who runs it, what it does, how far it is."""
+    """A background worker's name, node, state, progress and last error."""
 
     name: str
     node: str
@@ -210,7 +211,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The cluster at a glance. Bytes."""
+    """A summary of the cluster's health and usage. Sizes are in bytes."""
 
     map: ClusterMap
     leader: int
@@ -219,17 +220,20 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     inodes: int
     inline_bytes: int
     health: str
-    """`ok`, `degraded` or `down`."""
+    """The overall health: `ok`, `degraded` or `down`."""
     problems: tuple[str, ...] = ()
     workers: tuple[WorkerStatus, ...] = ()
     sessions: int = 0
     survives: int | None = None
-    """How many more storage nodes may be lost, whichever they are, and all data be read; below 0:
-    some may be unreadable now. None: no storage node has data yet, or the leader is older."""
+    """How many more storage nodes can fail, in the worst case, with all data readable.
+
+    Negative if some data may be unreadable now. None if no storage node has data yet, or if the
+    leader runs an older release.
+    """
     meta_survives: int | None = None
-    """The same of metadata nodes and every Raft group."""
+    """How many more metadata nodes can fail with every Raft group keeping its quorum."""
     site: str = ""
-    """Which site writes, and how far the other one is; empty: there is one."""
+    """A summary of site roles and replication lag; empty for a single site."""
 
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -240,6 +244,6 @@ class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class AdminReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What it gave."""
+    """The result of an administrative command, as a map."""
 
     value: dict[str, Any] = {}

@@ -1,6 +1,6 @@
-"""Who may use the file system through S3: access keys, and buckets that are more than a directory.
+"""The S3 access table: access keys and bucket settings.
 
-One table, kept by the root group and given to gateways whole.
+The root group stores the table, and gateways fetch it as a whole.
 """
 
 from __future__ import annotations
@@ -8,37 +8,37 @@ from __future__ import annotations
 import msgspec
 
 READ, WRITE = "read", "write"
-"""What a key is granted on a bucket; writing includes reading."""
+"""The permissions that a key can have on a bucket; WRITE includes READ."""
 
 
 class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An access key: whoever signs with its secret acts as a user of the file system."""
+    """An S3 access key; requests signed with its secret act as one file system user."""
 
     access: str
-    """Its public half, by which requests name it."""
+    """The public access key id."""
     secret: str
     user: str
-    """For people; the numbers count."""
+    """The user's display name; permissions depend only on the numeric ids."""
     uid: int
     gid: int
     groups: tuple[int, ...] = ()
     grants: dict[str, str] = {}
-    """Bucket to READ or WRITE. Empty: every bucket, as far as the user may."""
+    """READ or WRITE per bucket; if empty, only the user's file permissions apply."""
     created_ms: int = 0
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A bucket that needs to be known by more than its name."""
+    """A bucket with non-default settings."""
 
     name: str
     path: str = ""
-    """The directory, from the root of the file system; empty: the one of that name in the root."""
+    """The bucket's directory from the file system root; empty means `/NAME`."""
     public: bool = False
-    """Anybody may read what the directory lets everybody read."""
+    """Whether anonymous clients may read the bucket's world-readable files."""
 
 
 class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The table."""
+    """All S3 access keys and bucket settings."""
 
     keys: tuple[Key, ...] = ()
     buckets: tuple[Bucket, ...] = ()

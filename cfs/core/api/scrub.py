@@ -1,6 +1,6 @@
-"""Messages of scrub: storage nodes verify what is at rest; what is wrong has one form everywhere.
+"""Scrub messages: requests to verify data at rest, and the common format of findings.
 
-A scrub on demand is a cursor that the root leader moves: storage nodes keep nothing of it.
+An on-demand scrub is a cursor that the root leader advances; storage nodes keep no state for it.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ import msgspec
 
 
 class Finding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One thing that scrub found wrong, and what became of it."""
+    """A problem that a scrub found, and whether it was repaired."""
 
     kind: str
-    """`fragment`, `stripe`, `extent`, `dedupe`, `replica` or `namespace`."""
+    """The object type: `fragment`, `stripe`, `extent`, `dedupe`, `replica` or `namespace`."""
     key: str
-    """Names the object: the same fault found again has the same key."""
+    """Identifies the damaged object, so that repeated findings have the same key."""
     where: str
-    """Node, and disk where one is at fault."""
+    """The affected node, and the disk if one is at fault."""
     detail: str
     repaired: bool = False
     segment: bytes = b""
@@ -24,10 +24,10 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class VerifyFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read and check what lies on this node's disks, in order after `(after, after_index)`.
+    """Read and verify a node's fragments, in order after `(after, after_index)`.
 
-    Goes on until `bytes_max` bytes were read. With `repair` what is damaged is written anew from
-    the other fragments. Whatever is found is reported to the root group, too.
+    Stops after `bytes_max` bytes. With `repair`, damaged fragments are rebuilt from the others.
+    Findings are also reported to the root group.
     """
 
     after: bytes = b""
@@ -37,7 +37,7 @@ class VerifyFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class VerifyReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """How far it came and what it found."""
+    """The position that a verification step reached, and its findings."""
 
     last: bytes
     last_index: int
@@ -48,7 +48,7 @@ class VerifyReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A chunk as an extent or a dedupe entry says it lies in its segment."""
+    """A chunk's position in its segment, according to an extent or a dedupe entry."""
 
     chunk_id: bytes
     at: int
@@ -58,23 +58,23 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Stripe(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A segment to prove: its form, who was seen to hold what, what is said to be in it."""
+    """A segment to verify: its geometry, fragment locations and expected chunks."""
 
     segment: bytes
     data: int
     parity: int
     segment_length: int
     holders: tuple[tuple[int, int], ...]
-    """`(node, fragment index)`."""
+    """The fragment locations as `(node, fragment index)` pairs."""
     extents: tuple[Chunk, ...] = ()
     entries: tuple[Chunk, ...] = ()
-    """Of the dedupe index."""
+    """The chunks that the dedupe index expects in the segment."""
 
 
 class ProveStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Read every fragment of these segments, wherever they are, and check that all agree.
+    """Read all fragments of these segments from their nodes and check their consistency.
 
-    With `repair` what is missing or wrong is written anew, on whichever node it belongs to.
+    With `repair`, missing or wrong fragments are rebuilt on the nodes where they belong.
     """
 
     stripes: tuple[Stripe, ...]
@@ -82,7 +82,7 @@ class ProveStripes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class ProveReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What was read and found."""
+    """The bytes read and the findings of a stripe verification."""
 
     bytes_read: int
     findings: tuple[Finding, ...] = ()
@@ -103,20 +103,20 @@ class SegmentEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class ListEntriesReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of them."""
+    """A page of dedupe entries, grouped by segment."""
 
     segments: tuple[SegmentEntries, ...]
     end: bool
 
 
 class ForgetEntries(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Drop the dedupe entries of these segments here: they do not say the truth."""
+    """Drop a node's dedupe entries for these segments because they are wrong."""
 
     segments: tuple[bytes, ...]
 
 
 class ReportFindings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Tell the root group what was found; the same key again updates what is known."""
+    """Report scrub findings to the root group; a repeated key updates the earlier finding."""
 
     findings: tuple[Finding, ...]
 
@@ -132,11 +132,11 @@ class DigestOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     recount: bool = False
     log: bool = False
     mend: bool = False
-    """A damaged log is written anew from memory."""
+    """Whether to rewrite a damaged write-ahead log from memory."""
 
 
 class DigestReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Digests by applied index, the latest ones, and what is wrong with what is on disk."""
+    """A replica's latest state digests by applied index, and any damage found on disk."""
 
     digests: dict[int, bytes]
     applied: int
@@ -147,6 +147,6 @@ class DigestReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RebuildReplica(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Have a metadata node throw a replica's state away and take it from its peers."""
+    """Ask a metadata node to discard a replica's state and rebuild it from its peers."""
 
     group: int

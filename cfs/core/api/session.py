@@ -1,6 +1,6 @@
-"""Messages that keep a client's session: opening, reasserting, renewing, recalling.
+"""Client session messages: open, reassert, renew and recall.
 
-Leases and their modes are described in `cfs.core.api.meta`, which gives these names on.
+Lease modes are described in `cfs.core.api.meta`, which re-exports these names.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Open the session in these shards or, with a new leader, reassert what is held there.
+    """Open a session in a shard, or reassert its leases with a new leader.
 
     Replaces the leader's view of this session: exactly `held` (volatile READ and OPEN; WRITE is
     replicated and only confirmed). Raises SessionExpired when the leader gave the session's
@@ -30,9 +30,10 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`term_ms`: how long, counted from sending a renewal, leases may be trusted.
+    """The lease term and the state of a newly opened or reasserted session.
 
-    `lost`: WRITE leases the client named that it no longer has.
+    Leases may be trusted for `term_ms` from the sending of a renewal. `lost` lists the reasserted
+    WRITE leases that the client no longer holds.
     """
 
     term_ms: int
@@ -40,15 +41,15 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """Highest operation number of this session that took effect here."""
     lost: tuple[int, ...] = ()
     opened: int = 0
-    """Stamp of the session's last opening in the shard; an expiry leads to another."""
+    """The timestamp of the session's last opening in the shard; it changes after an expiry."""
     trash: bool = False
-    """See `RenewReply.trash`."""
+    """Whether the shard's trash is enabled; see `RenewReply.trash`."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Renew the session in all shards that the callee leads; `drop` gives volatile leases back.
+    """Renew a session in the shards that the callee leads; `drop` releases volatile leases.
 
-    With `end` the client is done: its leases and pins are dropped and nobody waits for it again.
+    `end` closes the session: its leases and pins are dropped, and no leader waits for it again.
     """
 
     session: int
@@ -58,20 +59,20 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Shards not renewed: not led here, or the session is unknown or expired there."""
+    """The shards not renewed: the callee is not their leader, or lacks a live session."""
 
     not_led: tuple[int, ...] = ()
     unknown: tuple[int, ...] = ()
     trash: bool = False
-    """Some of these shards keep what is removed: commit it before."""
+    """Whether a shard has the trash enabled, so files must be committed before removal."""
     full: tuple[int, ...] = ()
     """The shards whose disks are full; see `MutateReply.full`."""
 
 
 class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Leader to client: give these leases down to `modes` of each. Dirty data is committed first.
+    """A leader's request that a client downgrade or release leases.
 
-    Answering means: flushed, and no longer trusted.
+    The client's reply confirms that it has committed its dirty data and no longer trusts its cache.
     """
 
     shard: int
@@ -82,4 +83,4 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):
-    """Nothing to say."""
+    """A message without fields."""

@@ -1,6 +1,6 @@
-"""Messages between two sites: moments that the writing site marks, and the change of roles.
+"""Messages between sites: recovery points, failover and failback.
 
-What a shard held at a moment is read with `site.export`; see `insight.ExportState`.
+A shard's state at a recovery point is read with `site.export`; see `insight.ExportState`.
 """
 
 from __future__ import annotations
@@ -11,22 +11,22 @@ import msgspec
 
 
 class TakeMoment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the root leader of the site that writes to mark a moment of all shards.
+    """Ask the primary's root leader to create a recovery point across all shards.
 
-    `shown` is the moment that the caller has, 0: none. Raises Refused when this site does not
-    write, or a shard does not come to rest.
+    `shown` is the caller's current recovery point, or 0. Raises Refused if the callee is not the
+    primary or a shard cannot be quiesced.
     """
 
     shown: int = 0
 
 
 class Moment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A moment, and what the root group knew of snapshots, trash and quotas."""
+    """A recovery point, with the root group's snapshot, trash and quota records."""
 
     number: int
-    """Names it in every shard."""
+    """Identifies the recovery point in every shard."""
     at_ms: int
-    """Wall clock of that site."""
+    """The time of the recovery point by the primary's wall clock."""
     shard_count: int
     records: tuple[tuple[bytes, bytes], ...]
     next_snapshot: int
@@ -35,71 +35,71 @@ class Moment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetSite(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask how the other site sees itself."""
+    """Ask the peer site for its role and replication state."""
 
 
 class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A site's own view."""
+    """A site's own view of its role and replication state."""
 
     name: str
     role: str
-    """See `core.root.sites.SiteRole`."""
+    """The site's role; see `core.root.sites.SiteRole`."""
     term: int
-    """Rises with every takeover: who meets a higher one writes no more."""
+    """A failover counter; a primary that sees a higher term stops accepting writes."""
     moment: int = 0
     moment_ms: int = 0
     can_call: bool = False
-    """It has an identity at the other site."""
+    """Whether this site has credentials for calling its peer."""
     safe_failback: bool = False
-    """It obeys the options of `GiveBack` and answers `GetSettings`; older releases do neither."""
+    """Whether the site supports failback options and `GetSettings`; older releases do not."""
     paused: bool = False
     """An operator of this site has paused replication."""
     rate: int = 0
     """This site's limit for replication, in bytes a second; 0: none."""
     full: bool = False
-    """It is a secondary without space for the next recovery point."""
+    """Whether the site is a secondary without space for the next recovery point."""
     trouble: str = ""
-    """Of a secondary: the error that ended its last pass."""
+    """The error that ended a secondary's last replication pass."""
 
 
 class Yield(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the site that writes to stop, and to follow the caller from its last moment on.
+    """Ask the primary to stop accepting writes and become the caller's secondary.
 
-    The answer is that moment; everything acknowledged is in it.
+    The reply is its final recovery point, which contains every acknowledged write.
     """
 
     term: int
-    """Of the caller, once it writes."""
+    """The term that the caller will have as primary."""
 
 
 class FollowAgain(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Tell a site that was set aside that what it had is merged: it follows from now on."""
+    """Notify a diverged site that its changes are merged, so that it becomes a secondary."""
 
     term: int
 
 
 class TakeBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the site that follows to take over."""
+    """Ask the secondary site to become primary again at the end of a failback."""
 
     conflicts: tuple[tuple[bytes, bytes], ...] = ()
-    """Files that both sites changed, and where the other version lies of each."""
+    """The files that both sites changed, each with the path of its other version."""
 
 
 class GiveBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the site that writes to merge what the caller had, and to give it its role back."""
+    """Ask the primary to merge the caller's diverged changes and hand back the primary role."""
 
     job: int = 0
-    """Only tell how far this job is; 0: begin."""
+    """The failback job to report on, or 0 to start one."""
     dry_run: bool = False
     no_merge: bool = False
     independent: tuple[str, ...] = ()
-    """These three are the options of `admin.SiteFailback`."""
+    """Directories whose subdirectories merge independently; see `admin.SiteFailback`."""
     rate: int = 0
-    """Bytes a second; 0: unlimited."""
+    """The failback's rate limit in bytes per second; 0 means unlimited."""
 
 
 class GivenBack(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """How far the job is that does it."""
+    """The progress of a failback job."""
 
     job: int
     state: str
@@ -120,6 +120,6 @@ class SiteSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Introduce(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Give the other site an invitation to this one, so that it can call back."""
+    """Send the peer site an invitation to this site, so that it can call back."""
 
     invitation: str

@@ -1,8 +1,8 @@
-"""Messages about snapshots: what there is, and the stages in which one is taken.
+"""Messages for listing snapshots and for the stages of taking one.
 
-The root leader takes a snapshot with every shard's leader: all FREEZE, then all MARK, then all
-THAW. A shard that is frozen lets no mutation through, and what clients had written is committed; it
-thaws by itself after a while, and MARK is refused then.
+The root leader takes all shard leaders through FREEZE, then MARK, then THAW. A frozen shard has
+committed its clients' writes and blocks mutations. It thaws automatically after a timeout, and then
+refuses MARK.
 """
 
 from __future__ import annotations
@@ -12,35 +12,40 @@ import enum
 import msgspec
 
 OF_FAILBACK = "failback-"
-"""Begins the names of the snapshots that a failback takes. One of them has the path `/` and, as its
-scope, a copy of the other site's root directory: `/.snapshots/NAME` shows that copy."""
+"""The name prefix of the snapshots that a failback takes.
+
+One of them has the path `/` and, as its scope, a copy of the other site's root directory:
+`/.snapshots/NAME` shows that copy.
+"""
 LOCAL = 1 << 31
 """Set in the epoch of a local snapshot: one that belongs to this site and is not replicated."""
 
 
 def is_local(epoch: int) -> bool:
-    """Tell whether an epoch is that of a local snapshot."""
+    """Return whether an epoch belongs to a local snapshot."""
     return epoch >= LOCAL
 
 
 class Stage(enum.IntEnum):
-    """What a shard is asked to do."""
+    """A stage of taking a snapshot or a recovery point in one shard."""
 
     FREEZE = 0
-    """Have what clients hold back committed, then let no mutation through."""
+    """Make clients commit their buffered changes, then block mutations."""
     MARK = 1
     """Take the snapshot. Raises Refused when the shard is not frozen for it any more."""
     THAW = 2
-    """Go on."""
+    """Resume accepting mutations."""
     HOLD = 3
-    """Let no mutation through; what clients hold back stays with them. Raises Refused when requests
-    under way do not end soon."""
+    """Block mutations without flushing the clients' buffered changes.
+
+    Raises Refused if requests in flight do not finish soon.
+    """
     REMEMBER = 4
-    """Mark the moment for another site. Raises Refused as `MARK` does."""
+    """Mark a recovery point for the secondary site. Raises Refused as `MARK` does."""
     HIDE = 5
-    """Have readers wait, and give back what they have of the records that come next."""
+    """Block readers and recall their leases on the records that are about to change."""
     SEEN = 6
-    """Let readers go on."""
+    """Unblock readers."""
 
 
 class TakePart(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -52,18 +57,18 @@ class TakePart(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A snapshot that can be looked at."""
+    """A completed, readable snapshot."""
 
     epoch: int
     name: str
     scope: int
-    """The directory whose subtree it shows; the root directory: everything."""
+    """The inode number of the directory whose subtree the snapshot shows."""
     path: str
-    """Of `scope`, when it was taken, as its maker named it."""
+    """The path of the snapshot's directory, as given when the snapshot was taken."""
     created_ms: int
-    """Wall clock."""
+    """The wall-clock time at which the snapshot was taken."""
     schedule: str = ""
-    """The schedule that took it, as `PERIOD of PATH`; empty: somebody did."""
+    """The schedule that took the snapshot, as `PERIOD of PATH`; empty if taken manually."""
 
 
 class GetSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -71,6 +76,6 @@ class GetSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetSnapshotsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Every snapshot that can be looked at, oldest first."""
+    """All readable snapshots, oldest first."""
 
     snapshots: tuple[Snapshot, ...]

@@ -1,6 +1,6 @@
 """Messages to a storage node: fragments by segment id and index, and its part of the dedupe index.
 
-A storage node sees only sealed bytes. A fragment is immutable: putting the same bytes again is a
+A storage node sees only ciphertext. A fragment is immutable: putting the same bytes again is a
 success, other bytes under the same name are refused.
 """
 
@@ -25,15 +25,17 @@ class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parity: int
     segment_length: int
     raw_bytes: int = 0
-    """Plain bytes of the segment's chunks: counted once per segment, for the reduction figures."""
+    """The plaintext size of the segment's chunks, counted once for reduction statistics."""
     sealed_bytes: int = 0
     repair: bool = False
-    """Written by repair, compaction or packing: may use part of the reserve."""
+    """Whether repair, compaction or packing sent the write, which may then use the reserve."""
     replace: bool = False
-    """Proven right by the scrubber: takes the place of whatever is stored under this name. Only
-    from storage nodes."""
+    """Whether to overwrite the stored fragment with this one, which scrub has verified.
+
+    Only storage nodes may set it.
+    """
     epoch: int = 0
-    """Of the map whose placement list was followed; 0 for repair, which follows none."""
+    """The epoch of the map used for placement; 0 for repair, which uses none."""
 
 
 class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -52,7 +54,7 @@ class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a stored fragment is."""
+    """The identity, geometry and age of a stored fragment."""
 
     segment: bytes
     index: int
@@ -62,13 +64,13 @@ class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     length: int
     """Bytes of the fragment."""
     age_s: int = 0
-    """Seconds since it was written here."""
+    """The seconds since the fragment was written to this node."""
 
 
 class DeleteSegments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Delete every fragment of these segments here, and dedupe entries that point to them.
 
-    Only the collector calls it, after `round_number` stood in every shard.
+    Only the collector calls it, after every shard has confirmed round `round_number`.
     """
 
     segments: tuple[bytes, ...]
@@ -92,7 +94,7 @@ class ListFragmentsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
 
 
 class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Where a sealed chunk is. Fields as in `meta.Extent`."""
+    """The location of an encrypted chunk. The fields are as in `meta.Extent`."""
 
     chunk_id: bytes
     segment: bytes
@@ -104,7 +106,7 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     raw: int
     key_version: int
     proof: Annotated[bytes, Since(2)] = b""
-    """That a holder of the volume key says so (`cfs.core.data.proof`); only in the dedupe index."""
+    """A MAC of the reference (`cfs.core.data.proof`); set only in the dedupe index."""
 
 
 class FindChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -114,7 +116,7 @@ class FindChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class FindChunksReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One answer a chunk id, in order."""
+    """The location of each requested chunk, in order; None if it is not indexed."""
 
     refs: tuple[ChunkRef | None, ...]
 
@@ -126,18 +128,18 @@ class PublishChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One disk of a storage node. Bytes."""
+    """The capacity and state of one disk of a storage node. Sizes are in bytes."""
 
     name: str
     disk_id: bytes
     device: str
-    """The same for every directory on the same file system, whichever node it belongs to."""
+    """Identifies the underlying file system, even if several nodes share it."""
     size: int
     free: int
-    """Above the reserve."""
+    """The free space above the reserve."""
     reserve: int
     usable: bool = True
-    """False: it failed and takes no changes."""
+    """False if the disk has failed and accepts no writes."""
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -145,7 +147,7 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     capacity: int = 0
     free: int = 0
-    """What new fragments may still take (above the reserve)."""
+    """The free space for new fragments, excluding the reserve."""
     fragments: int = 0
     stored: int = 0
     """Live fragment records, headers included."""
@@ -153,31 +155,31 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Blocks the volume logs occupy on disk."""
     index_bytes: int = 0
     raw_bytes: int = 0
-    """Plain bytes of segments whose first fragment is here.
+    """The plaintext size of the segments whose first fragment is on this node.
 
     Their sum over nodes is the deduplicated total.
     """
     sealed_bytes: int = 0
-    """Sealed bytes of the same segments: the compressed total."""
+    """The compressed and encrypted size of the segments counted in `raw_bytes`."""
     corrupt_reads: int = 0
-    """Reads refused because a checksum did not match, since the node was made."""
+    """The number of reads that failed a checksum since the node was created."""
     full: bool = False
     warnings: tuple[str, ...] = ()
     scrub_done_ms: int = 0
-    """Wall clock when every fragment here had last been verified at rest; 0: not yet."""
+    """The wall-clock time of the last complete scrub pass, or 0."""
     scrub_bytes: int = 0
-    """Verified in the pass under way."""
+    """The bytes verified in the current scrub pass."""
     scrub_passes: int = 0
     scrub_damaged: int = 0
-    """Fragments found damaged at rest, since the node was made."""
+    """The number of damaged fragments that scrub has found since the node was created."""
     scrub_repaired: int = 0
     disks: tuple[DiskStat, ...] = ()
     queued_bytes: int = 0
-    """What waits for the disks."""
+    """The bytes queued for the disks."""
     lost_ms: int = 0
-    """Wall clock when a disk last found that fragments it had stored are gone; 0: never."""
+    """The wall-clock time at which a disk last detected lost fragments, or 0."""
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:
-        """Ids of the disks that take fragments."""
+        """The ids of the disks that accept fragments."""
         return tuple(d.disk_id for d in self.disks if d.usable)

@@ -1,4 +1,4 @@
-"""Messages about the trash of a shard: what lies in it, and throwing it out for good."""
+"""Messages that list and purge a shard's trash."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.api.attr import Attr
 
 
 class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """List what lies in a shard's trash, oldest first: up to `limit` after `(stamp, ino)`."""
+    """List up to `limit` entries of a shard's trash after `(stamp, ino)`, oldest first."""
 
     shard: int
     stamp: int = 0
@@ -17,25 +17,25 @@ class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Thrown(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What lies in the trash."""
+    """A deleted file or directory in the trash."""
 
     stamp: int
-    """When it came, ns; a stamp of the shard's clock."""
+    """The deletion time in nanoseconds, by the shard's clock."""
     attr: Attr
     parent: int
-    """The directory that had its last name; that may lie in a trash too."""
+    """The directory that held the inode's last link; it may be in the trash too."""
     name: bytes
 
 
 class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The page; `end`: nothing follows."""
+    """A page of trash entries; `end` marks the last page."""
 
     thrown: tuple[Thrown, ...]
     end: bool
 
 
 class PurgeTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Take inodes out of a shard's trash for good."""
+    """Permanently delete inodes from a shard's trash."""
 
     shard: int
     inos: tuple[int, ...]

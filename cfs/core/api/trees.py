@@ -1,7 +1,6 @@
-"""Taking a tree over by reference: what a client asks the root leader for, on a caller's behalf.
+"""Requests to the root leader to clone or restore a directory tree on a user's behalf.
 
-The answer to each is a map of plain values, as an administrator gets it (`root.AdminReply`): the
-job, or its number.
+Each reply is a map of plain values (`root.AdminReply`) that holds the job or its number.
 """
 
 from __future__ import annotations
@@ -12,36 +11,37 @@ from cfs.core.api.meta import Caller
 
 
 class TakeTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Make the name in `parent` what `source` is; an empty name: the directory itself.
+    """Copy the tree `source` by reference to `name` in `parent`.
 
-    `restore`: what is there comes from the same inodes, which is how to tell what has changed.
-    `remove`: what is only there goes.
+    An empty name targets `parent` itself. `restore` means that the target has the same inodes as
+    the source, which is how changes are detected. `remove` deletes entries that exist only in the
+    target.
     """
 
     source: int
     parent: int
     name: bytes
     path: str
-    """Of what is made, for people."""
+    """The target path, for display."""
     restore: bool
     remove: bool
     caller: Caller | None
     rate: int | None = None
-    """Bytes of metadata a second; None: as usual."""
+    """The rate limit in bytes of metadata per second; None selects the default."""
 
 
 class GetJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask how far a job is that the caller has started."""
+    """Ask for the progress of a job that the caller started."""
 
     number: int
     caller: Caller | None
 
 
 class ControlJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Pause, resume, cancel or bound a job that the caller has started."""
+    """Pause, resume, cancel or throttle a job that the caller started."""
 
     number: int
     action: str
     caller: Caller | None
     rate: int | None = None
-    """With the action `rate`: bytes a second, 0 without bound."""
+    """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""

@@ -1,4 +1,4 @@
-"""Reading extended attributes; `cfs.core.api.meta` gives these names on."""
+"""Messages that read extended attributes; re-exported by `cfs.core.api.meta`."""
 
 from __future__ import annotations
 
@@ -25,9 +25,10 @@ class ListXattr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class XattrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The value, or all names.
+    """The value of one extended attribute, or the names of all.
 
-    `bare`: the first and the last inode number around it between which no other inode has any.
+    `bare` is an inclusive range of inode numbers around this inode in which no other inode has
+    extended attributes.
     """
 
     at: int

@@ -1,4 +1,4 @@
-"""Segments to fragments and back: Reed-Solomon with Cauchy matrices, by ISA-L through pyeclib.
+"""Reed-Solomon coding of segments with Cauchy matrices, using ISA-L through pyeclib.
 
 Layout, frozen: a segment of `n` bytes under a profile of `k` data fragments is padded with zeroes
 to `k * f`, `f = ceil(n / k)`; data fragment `i` is bytes `[i * f, (i + 1) * f)`, parity fragments
@@ -8,8 +8,8 @@ range of every other: a degraded read need not move whole fragments. `k = 1` mea
 `m + 1` copies of the unpadded segment.
 
 liberasurecode puts an 80-byte header before each fragment. It is not stored: `_Coder` writes it
-anew from the index and sizes (its metadata's CRC included), and checks at construction that what it
-writes is byte for byte what the library wrote. Integrity is the fragment record's and the seal's.
+again from the index and sizes (with its metadata's CRC), and checks at construction that what it
+writes is byte for byte what the library wrote. Checksums and the AES-GCM tag provide integrity.
 
 Parity is made by ISA-L directly (`isal`) where it is found. pyeclib, which then only reconstructs,
 holds the GIL and copies everything several times, so work goes to it in blocks of 32 KiB a
@@ -43,14 +43,14 @@ Bytes = bytes | bytearray | memoryview
 
 
 def fragment_length(segment_length: int, profile: Profile) -> int:
-    """Give the bytes of each fragment of a segment."""
+    """Return the length in bytes of each fragment of a segment."""
     return -(-segment_length // profile.data)
 
 
 def locate(
     at: int, length: int, profile: Profile, segment_length: int
 ) -> list[tuple[int, int, int]]:
-    """Name the pieces `(fragment index, offset, length)` that hold a range of a segment, in order.
+    """Map a range of a segment to `(fragment index, offset, length)` pieces, in order.
 
     Replicated: one piece, index 0, standing for any copy.
     """
@@ -69,7 +69,7 @@ def locate(
 
 
 def encode(segment: bytes, profile: Profile) -> list[Bytes]:
-    """Give all fragments in index order. Data fragments may be views of `segment`."""
+    """Encode a segment into fragments, in index order. Data fragments may be views of `segment`."""
     assert segment
     if profile.data == 1:
         return [segment] * (profile.parity + 1)
@@ -77,7 +77,7 @@ def encode(segment: bytes, profile: Profile) -> list[Bytes]:
 
 
 def decode(available: Mapping[int, Bytes], profile: Profile, segment_length: int) -> bytes:
-    """Give the segment from any `profile.data` of its fragments (whole ones).
+    """Decode a segment from any `profile.data` complete fragments.
 
     Raises Unavailable when there are fewer, Corrupt when one has the wrong length.
     """
@@ -94,7 +94,7 @@ def decode(available: Mapping[int, Bytes], profile: Profile, segment_length: int
 
 
 def reconstruct(index: int, available: Mapping[int, Bytes], profile: Profile) -> bytes:
-    """Give fragment `index` (or a range of it) from the same range of `profile.data` others.
+    """Rebuild fragment `index`, or a range of it, from that range of `profile.data` others.
 
     Raises Unavailable when there are fewer, Corrupt when their lengths differ.
     """
@@ -109,7 +109,8 @@ def reconstruct(index: int, available: Mapping[int, Bytes], profile: Profile) ->
 def _check(available: Mapping[int, Bytes], profile: Profile, size: int) -> None:
     if len(available) < profile.data:
         raise Unavailable(
-            f"{len(available)} fragments at hand where {profile.data} are needed to decode"
+            f"only {len(available)} fragments are available, but {profile.data} are "
+            "needed to decode"
         )
     for index, fragment in available.items():
         if not 0 <= index < profile.total or len(fragment) != size:
@@ -117,7 +118,7 @@ def _check(available: Mapping[int, Bytes], profile: Profile, size: int) -> None:
 
 
 class _Coder:
-    """One profile's driver, and the library's header for any fragment of it."""
+    """The pyeclib driver for one erasure profile, with its fragment header template."""
 
     def __init__(self, data: int, parity: int) -> None:
         self.data = data
@@ -127,7 +128,7 @@ class _Coder:
         self._template = bytes(probe[0][:_LIBRARY_HEADER_BYTES])
         for index, fragment in enumerate(probe):
             assert self._header(index, 1) == fragment[:_LIBRARY_HEADER_BYTES], "foreign header"
-        self._direct = self._found_direct()
+        self._direct = self._load_direct()
 
     def encode(self, segment: bytes) -> list[Bytes]:
         size = -(-len(segment) // self.data)
@@ -152,8 +153,8 @@ class _Coder:
                 parts.append(memoryview(part)[_LIBRARY_HEADER_BYTES:])
         return [b"".join(parts) for parts in parity]
 
-    def _found_direct(self) -> isal.Parity | None:
-        """Give ISA-L without pyeclib, if it is there and makes the same parity of a sample."""
+    def _load_direct(self) -> isal.Parity | None:
+        """Return a direct ISA-L encoder if one is available and matches pyeclib on a sample."""
         library = isal.load()
         if library is None:
             return None

@@ -1,4 +1,4 @@
-"""ISA-L itself, as pyeclib's wheel carries it: parity without copies and without the GIL.
+"""Direct calls to pyeclib's bundled ISA-L, to compute parity without copies or the GIL.
 
 pyeclib holds the GIL while it computes and copies every byte four times (0.17 ms a MiB of segment,
 against 0.02 here). The library it brings is called directly where it is found: `ec_encode_data` of
@@ -18,12 +18,12 @@ import pyeclib
 _BUNDLED = "pyeclib.libs/libisal-pyeclib.so.2"
 _NAMES = (str(Path(pyeclib.__file__).parents[1] / _BUNDLED), "libisal.so.2")
 _TABLE_BYTES = 32
-"""Of one coefficient, expanded."""
+"""The size of ISA-L's lookup table for one matrix coefficient."""
 
 
 @functools.cache
 def load() -> ctypes.CDLL | None:
-    """Give the library, or None."""
+    """Load the ISA-L shared library, or return None if it is not available."""
     for name in _NAMES:
         try:
             library = ctypes.CDLL(name)
@@ -35,7 +35,7 @@ def load() -> ctypes.CDLL | None:
 
 
 class Parity:
-    """The parity of one profile. Many threads may use one."""
+    """A thread-safe parity encoder for one erasure profile."""
 
     def __init__(self, library: ctypes.CDLL, data: int, parity: int) -> None:
         self._data = data
@@ -48,10 +48,12 @@ class Parity:
         library.ec_init_tables(data, parity, rows, self._tables)
 
     def of(self, size: int, fragments: Sequence[tuple[bytes, int]]) -> list[bytearray]:
-        """Give the parity fragments of data fragments `size` long: (what holds it, where)."""
+        """Compute parity for data fragments of `size` bytes, given as (buffer, offset)."""
         assert len(fragments) == self._data
-        assert all(at >= 0 and at + size <= len(held) for held, at in fragments)
-        sources = (ctypes.c_void_p * self._data)(*(_address(held) + at for held, at in fragments))
+        assert all(at >= 0 and at + size <= len(buffer) for buffer, at in fragments)
+        sources = (ctypes.c_void_p * self._data)(
+            *(_address(buffer) + at for buffer, at in fragments)
+        )
         parity = [bytearray(size) for _ in range(self._parity)]
         targets = (ctypes.c_void_p * self._parity)(
             *(ctypes.addressof(ctypes.c_ubyte.from_buffer(part)) for part in parity)
@@ -60,6 +62,6 @@ class Parity:
         return parity
 
 
-def _address(held: bytes) -> int:
-    """Give the address of the first byte; it stands while `held` lives."""
-    return ctypes.cast(ctypes.c_char_p(held), ctypes.c_void_p).value or 0
+def _address(buffer: bytes) -> int:
+    """Return the address of a buffer's first byte, valid while the buffer is alive."""
+    return ctypes.cast(ctypes.c_char_p(buffer), ctypes.c_void_p).value or 0

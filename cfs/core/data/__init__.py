@@ -1,12 +1,12 @@
-"""What a file's bytes become on their way to disk, and back: pure, bytes in and bytes out.
+"""Pure transformations between file contents and stored chunks.
 
-    chunking     content-defined cut points (FastCDC), stable for ever
-    digest       the keyed names and subkeys (BLAKE3)
-    compression  zstd, kept only where it pays; bounded expansion
-    proof        of references: what a storage node cannot make up
-    sealing      the sealed blob: AES-256-GCM, byte table
-    pipeline     Sealer: plain chunk to sealed chunk and back, with every key version
+    chunking     content-defined chunk boundaries (FastCDC), frozen across releases
+    digest       keyed chunk ids and subkeys (BLAKE3)
+    compression  zstd, used only if it saves space; size-limited decompression
+    proof        MACs that prevent storage nodes from forging chunk references
+    encryption   the encrypted chunk format (AES-256-GCM)
+    pipeline     encryption and decryption of chunks under every key version
 
-Nothing here waits, and everything heavy is native code; all but short inputs release the GIL, so
-callers run it in threads.
+Nothing here blocks, and the heavy work is native code. It releases the GIL for all but short
+inputs, so callers run it in threads.
 """

@@ -1,4 +1,4 @@
-"""Where a run of bytes is cut into chunks.
+"""Content-defined chunking of file data.
 
 The rule is frozen: two clients, years apart, must cut the same bytes at the same places or
 deduplication between them ends. It is FastCDC (Xia et al. 2020, the two-bytes-a-step form) with
@@ -10,11 +10,11 @@ deduplication between them ends. It is FastCDC (Xia et al. 2020, the two-bytes-a
 as the `pyfastcdc` package computes it. Golden cut points in the tests hold it there. The seed is a
 secret of the cluster, so that lengths of chunks, which storage nodes see, do not tell which public
 file they are of. It outlives every volume key. Clusters of earlier releases have seed 0.
-The mean of chunks of unlike data is about 150 KiB: the nominal size counts from the smallest.
+The mean chunk size of varied data is about 150 KiB: the nominal size counts from the smallest.
 Why these sizes: docs/design/data.md.
 
-A cut depends only on bytes before it, so every cut but the last of a buffer stands whatever
-follows; the last stands when its chunk is of the largest size. Cutting costs 0.37 ms/MiB (one core)
+A cut depends only on bytes before it, so every cut but the last of a buffer is final whatever
+follows; the last is final if its chunk has the maximum size. Cutting costs 0.37 ms/MiB (one core)
 and releases the GIL.
 """
 
@@ -32,11 +32,11 @@ _NORMALISATION: Literal[2] = 2
 
 
 SEED_BYTES = 7
-"""What the package takes, and what a signed 64-bit number holds."""
+"""The seed size, which both `pyfastcdc` and a signed 64-bit integer can hold."""
 
 
 class Cutter:
-    """Cuts for one cluster. Immutable: many threads may use it at once."""
+    """Splits data into chunks using one cluster's seed. Immutable and thread-safe."""
 
     def __init__(self, seed: int = 0) -> None:
         self.seed = seed
@@ -49,17 +49,17 @@ class Cutter:
         )
 
     def cut(self, data: bytes | bytearray | memoryview) -> Iterator[int]:
-        """Give the lengths of the chunks of `data`, in order; they sum to its length."""
+        """Return the lengths of the chunks of `data`, in order; they sum to its length."""
         return (chunk.length for chunk in self._chunker.cut_buf(data))
 
 
 def cut(data: bytes | bytearray | memoryview) -> Iterator[int]:
-    """Cut as clusters with seed 0 do."""
+    """Return the chunk lengths of `data` for seed 0."""
     return Cutter().cut(data)
 
 
 def complete(data: bytes | bytearray | memoryview) -> int:
-    """Count the leading bytes that end on a cut which stands whatever bytes follow."""
+    """Return the offset of the last chunk boundary that appending data cannot move."""
     total = 0
     last = 0
     for last in cut(data):

@@ -1,6 +1,6 @@
-"""Whether and how a chunk is compressed.
+"""Compression of chunks with zstd.
 
-zstd level 1 without checksum (the seal has a tag). Measured on one core, 96 KiB chunks:
+zstd level 1 without checksum (AES-GCM adds a tag). Measured on one core, 96 KiB chunks:
 
     level   Python sources     programs           half random, half text   random
     -1      3.07:1 2.5 ms/MiB  2.89:1 1.9 ms/MiB  1.98:1 0.27 ms/MiB       0.21 ms/MiB
@@ -14,7 +14,7 @@ written and synced at 130 to 167 MB/s with level 1 and at 198 to 201 with -1, so
 look-ahead is the probe for incompressible data: it gives up at 6 GB/s, and a separate probe of
 samples costs half of that on every chunk. A result that saves less than 1/16 is dropped: reading
 raw bytes is cheaper.
-Compressor objects are not for two threads at once: each thread keeps its own.
+Compressor objects are not thread-safe: each thread keeps its own.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _thread = threading.local()
 
 
 class Codec(enum.IntEnum):
-    """How the body of a sealed chunk is encoded."""
+    """The compression codec of an encrypted chunk's body."""
 
     RAW = 0
     ZSTD = 1
@@ -46,7 +46,7 @@ CODECS = frozenset(map(int, Codec))
 def compress(
     plain: bytes | bytearray | memoryview, *, fast: bool = False
 ) -> tuple[Codec, bytes | bytearray | memoryview]:
-    """Give the codec and the body: `plain` itself when compression does not pay."""
+    """Compress a chunk and return (codec, body); the body is `plain` if little is saved."""
     size = len(plain)
     if size < _WORTH_TRYING_BYTES:
         return Codec.RAW, plain
@@ -64,10 +64,10 @@ def compress(
 
 
 def expand(codec: int, body: bytes, raw: int) -> bytes:
-    """Undo `compress`; `raw` is the plain length. Raises Corrupt; allocates `raw` bytes at most."""
+    """Decompress a body to `raw` bytes, allocating no more than that. Raises Corrupt."""
     if codec == Codec.RAW:
         if len(body) != raw:
-            raise Corrupt(f"chunk: {len(body)} plain bytes where {raw} are named")
+            raise Corrupt(f"chunk: plaintext has {len(body)} bytes, expected {raw}")
         return body
     if codec != Codec.ZSTD:
         raise Corrupt(f"chunk: unknown codec {codec}")
@@ -76,7 +76,7 @@ def expand(codec: int, body: bytes, raw: int) -> bytes:
         decompressor = _thread.decompressor = zstandard.ZstdDecompressor()
     try:
         if zstandard.frame_content_size(body) != raw:
-            raise Corrupt(f"chunk: its zstd frame does not hold the {raw} bytes that are named")
+            raise Corrupt(f"chunk: the zstd frame does not hold the expected {raw} bytes")
         return decompressor.decompress(body, max_output_size=raw, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise Corrupt(f"chunk: zstd: {error}") from error

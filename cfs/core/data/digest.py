@@ -1,14 +1,14 @@
-"""Names and keys: what is derived from a volume key.
+"""Derivation of chunk ids, chunk keys, nonces and MACs from a volume key.
 
-A volume key (32 bytes) is never used itself. BLAKE3's key derivation makes the subkeys of it,
-each under a context of its own, and BLAKE3's keyed hash does the rest:
+A volume key (32 bytes) is never used directly. BLAKE3's key derivation produces its subkeys, each
+under its own context, and BLAKE3's keyed hash does the rest:
 
-    chunk id   = keyed(chunk-id key, plain bytes)              32 bytes, the dedupe name
-    chunk key  = keyed(sealing key, chunk id)                  32 bytes, AES-256-GCM
-    nonce      = keyed(nonce key, header, body), first 12      see `sealing`
+    chunk id   = keyed(chunk-id key, plaintext)                32 bytes, the dedupe key
+    chunk key  = keyed(encryption key, chunk id)               32 bytes, AES-256-GCM
+    nonce      = keyed(nonce key, header, body), first 12      see `encryption`
     proof      = keyed(reference key, reference), first 16     see `proof`
 
-Equal bytes have equal names only under one volume key: names tell an outsider nothing.
+Equal data has equal ids only under the same volume key, so ids reveal nothing to an outsider.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Subkeys:
     """The subkeys of one volume key."""
 
     chunk_id: bytes
-    sealing: bytes
+    encryption: bytes
     nonce: bytes
     reference: bytes
 
@@ -40,31 +40,31 @@ def derive(volume_key: bytes) -> Subkeys:
     assert len(volume_key) == VOLUME_KEY_BYTES
     return Subkeys(
         chunk_id=_derive(volume_key, "chunk id"),
-        sealing=_derive(volume_key, "sealing"),
+        encryption=_derive(volume_key, "sealing"),
         nonce=_derive(volume_key, "nonce"),
         reference=_derive(volume_key, "reference"),
     )
 
 
 def chunk_id(keys: Subkeys, plain: bytes | bytearray | memoryview) -> ChunkId:
-    """Name a chunk by its plain bytes."""
+    """Compute a chunk's id from its plaintext."""
     return ChunkId(blake3(plain, key=keys.chunk_id).digest())
 
 
 def chunk_key(keys: Subkeys, name: bytes) -> bytes:
-    """Give the key that seals the chunk of that name."""
-    return blake3(name, key=keys.sealing).digest()
+    """Derive a chunk's encryption key from its id."""
+    return blake3(name, key=keys.encryption).digest()
 
 
 def nonce(keys: Subkeys, header: bytes, body: bytes | bytearray | memoryview) -> bytes:
-    """Give the nonce for exactly these bytes behind this header."""
+    """Derive the nonce for a chunk from its exact header and body."""
     hasher = blake3(header, key=keys.nonce)
     hasher.update(body)
     return hasher.digest(NONCE_BYTES)
 
 
 def proof(keys: Subkeys, reference: bytes) -> bytes:
-    """Give what only a holder of the volume key can say of a reference."""
+    """Return the MAC of an encoded chunk reference."""
     return blake3(reference, key=keys.reference).digest(PROOF_BYTES)
 
 

@@ -1,7 +1,7 @@
-"""Sealer: plain chunk to sealed chunk and back, under every key version a volume has had.
+"""Encryption and decryption of chunks under every version of the volume key.
 
-New chunks use the current version; old ones are opened with the version their reference names. An
-object is immutable and may be used by many threads at once.
+New chunks use the current version; existing chunks are decrypted with the version in their
+reference. Many threads may use one instance at once.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from cfs.core.ids import ChunkId
 
 @dataclass(frozen=True, slots=True)
 class Sealed:
-    """A sealed chunk: all that is needed to move, pack and name it, and no key."""
+    """An encrypted chunk with the metadata needed to move and pack it without a key."""
 
     chunk_id: ChunkId
     key_version: int
     raw: int
-    """Plain length."""
+    """The chunk's plaintext length."""
     blob: bytes
 
 
 class Sealer:
-    """Seals and opens chunks of one volume."""
+    """Encrypts and decrypts the chunks of one volume."""
 
     def __init__(self, keys: Mapping[int, bytes], current: int, *, cuts: int = 0) -> None:
-        """Take the volume keys by version; `current` seals. `cuts`: the seed of cut points."""
+        """Take the volume keys by version, the version to encrypt with, and the chunking seed."""
         self.cutter = Cutter(cuts)
         self._subkeys: dict[int, digest.Subkeys] = {}
         self.learn(keys)
@@ -39,7 +39,7 @@ class Sealer:
         self.current = current
 
     def chunk_id(self, plain: bytes | bytearray | memoryview) -> ChunkId:
-        """Name a chunk under the current key."""
+        """Compute a chunk's id under the current key."""
         return digest.chunk_id(self._current, plain)
 
     def seal(
@@ -49,9 +49,10 @@ class Sealer:
         *,
         fast: bool = False,
     ) -> Sealed:
-        """Seal 1 byte to `CHUNK_BYTES_MAX`; `chunk_id` when it is known already.
+        """Compress and encrypt a chunk of 1 to `CHUNK_BYTES_MAX` bytes.
 
-        `fast` compresses less and sooner; either opens the same.
+        Pass `chunk_id` if it is already known. `fast` trades compression ratio for speed and does
+        not affect decryption.
         """
         assert 0 < len(plain) <= CHUNK_BYTES_MAX
         name = digest.chunk_id(self._current, plain) if chunk_id is None else chunk_id
@@ -61,19 +62,20 @@ class Sealer:
     def open(
         self, chunk_id: bytes, key_version: int, raw: int, blob: bytes | bytearray | memoryview
     ) -> bytes:
-        """Give the plain bytes, verified. Raises Corrupt, also for a key this sealer lacks."""
+        """Decrypt and verify a chunk. Raises Corrupt, also if its key version is missing."""
         if not 0 < raw <= CHUNK_BYTES_MAX:
-            raise Corrupt(f"chunk {chunk_id.hex()[:16]}: {raw} plain bytes are out of range")
+            raise Corrupt(f"chunk {chunk_id.hex()[:16]}: plaintext length {raw} is out of range")
         keys = self._subkeys.get(key_version)
         if keys is None:
             raise Corrupt(
-                f"chunk {chunk_id.hex()[:16]}: sealed with key version {key_version}, which this "
-                "process does not have; mount again to fetch the keys"
+                f"chunk {chunk_id.hex()[:16]}: encrypted with key version "
+                f"{key_version}, which this process does not have; mount again to fetch "
+                "the keys"
             )
         return sealing.unseal(keys, chunk_id, raw, blob)
 
     def vouches(self, ref: ChunkRef, blob: bytes | bytearray | memoryview) -> bool:
-        """Tell whether a blob is the chunk that a reference names, as somebody with the key says.
+        """Return whether a blob authenticates as the chunk that a reference names.
 
         Raises Newer.
         """
@@ -87,20 +89,20 @@ class Sealer:
         return True
 
     def prove(self, ref: ChunkRef) -> ChunkRef:
-        """Give a reference with its proof, if its key is here."""
+        """Return the reference with its MAC added, if its key version is available."""
         keys = self._subkeys.get(ref.key_version)
         return ref if keys is None else proof.prove(keys, ref)
 
     def is_proved(self, ref: ChunkRef) -> bool:
-        """Tell whether a holder of the volume key published this reference."""
+        """Return whether a holder of the volume key published this reference."""
         keys = self._subkeys.get(ref.key_version)
         return keys is not None and proof.is_proved(keys, ref)
 
     def learn(self, keys: Mapping[int, bytes]) -> None:
-        """Open chunks of these keys, too; those that seal stay."""
+        """Add volume keys for decryption; the encryption key does not change."""
         for version in keys.keys() - self._subkeys.keys():
             self._subkeys[version] = digest.derive(keys[version])
 
     def knows(self, key_version: int) -> bool:
-        """Tell whether chunks of this key version can be opened."""
+        """Return whether chunks of this key version can be decrypted."""
         return key_version in self._subkeys

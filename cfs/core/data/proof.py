@@ -1,7 +1,7 @@
-"""The proof of a reference: that a holder of the volume key says where a chunk is.
+"""MACs ("proofs") showing that a holder of the volume key published a chunk reference.
 
-The dedupe index lies on storage nodes, which have no key. What they could make up, or damage, is
-told from what a client published by 16 bytes over all that the reference says:
+The dedupe index is kept by storage nodes, which have no key. Clients detect forged or damaged
+entries with a 16-byte MAC over all fields of the reference:
 
     offset  size  field, big endian
     0       32    chunk id
@@ -15,7 +15,7 @@ told from what a client published by 16 bytes over all that the reference says:
     68      4     key version
 
 under the volume key of that version. Chunks that were published without a key (packed, compacted),
-or by releases before this one, have no proof: opening the chunk itself is as good.
+or by earlier releases, have no MAC. Decrypting the chunk itself verifies them equally well.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ _REFERENCE = struct.Struct(">32s16sHHIIIII")
 
 
 def prove(keys: Subkeys, ref: ChunkRef) -> ChunkRef:
-    """Give the reference with its proof."""
+    """Return the chunk reference with its MAC added."""
     return msgspec.structs.replace(ref, proof=_proof(keys, ref))
 
 
 def is_proved(keys: Subkeys, ref: ChunkRef) -> bool:
-    """Tell whether a reference has the right proof."""
+    """Return whether a chunk reference has a valid MAC."""
     if not ref.proof:
         return False
     try:
         return hmac.compare_digest(_proof(keys, ref), ref.proof)
-    except struct.error:  # numbers that no reference has
+    except struct.error:  # a field is out of range
         return False
 
 

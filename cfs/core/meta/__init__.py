@@ -1,59 +1,62 @@
-"""A metadata shard: a pure, deterministic state machine over the ordered key-value port.
+"""A metadata shard: a pure, deterministic state machine over an ordered key-value store.
 
-shard         apply a Raft entry: dispatch to the nouns below
-commands      what stands in the log; encoding
-operations    the table of what clients ask for: what each does, touches, needs
-results       what each command results in; encoding
-read          pure reads: lookup, attributes, listings, layouts, what workers need
-queries       what one meta node asks a shard's leader, answered from its state
-check         what fsck asks: entries and inodes, page by page, whether files are whole
-mending       what fsck puts right
-conflict      what an operation would touch: leases to recall, names to latch, shards
-keys          how every record is keyed
-records       what every record holds, byte for byte; versions and migration
-draft         the changes of one operation, all or nothing; clock, counters, references
-quota         what trees, users and groups use, counted with every change; the caps
-quota_commands  commands about them
-ledger        what a batch changes in those counts
-limiting      caps, charges, marking trees
-needs         the room in quotas that operations need, seen before they are applied
-estimates     of it, by kind of operation
-totals        what is used, by the counters and counted afresh
-keeping       commands about snapshots and the trash
-trash         what lost its last name stays a while
-versions      what records were before, for as long as a snapshot needs it
-history       the records as a snapshot shows them
-sessions      exactly-once operations and their answers
-namespace     create, unlink, rmdir, link
-renaming      rename within the shard
-annexes       hidden subdirectories for the state of gateways
-entries       the names of directories
-links         counting links and entries
-access        who may do what
-protection    immutable, append-only and locked inodes
-acl           access control lists
-change        what an operation makes of attributes, here and at a client
-attributes    chmod, chown, truncate, utimes
-xattrs        extended attributes
-files         committing extents, truncating
-pages         how tiles are stored; reverse references by difference
-extents       the overlay algebra
-leases        WRITE leases
-journal       records of small fsyncs: which count, and replaying them
-packing       inline chunks into segments
-live          which chunks of a segment are referred to
-relocation    chunks from one segment into others
-resealing     chunks of older volume keys, and what takes their place
-collection    condemned and deleted segments
-orphans       reclaiming in bounded steps
-trimming      what truncating a long file leaves, in bounded steps
-transactions  two-phase commit across shards
-steps         the steps of a transaction: check, hold, apply, release
-intents       what is remembered of transactions
-mirror        a shard that follows the one of another site; `mirror_commands`
-local_snapshots  snapshots of one site, beneath the replicated records
-name_filter   many names in little room
-locks         locks and pins of transactions
-file_locks    flock and POSIX byte ranges
-copying       a range of a file by reference; files without a name are in `namespace`
+shard              applies a Raft entry by dispatching its commands
+commands           log commands and their encoding
+operations         the table of client operations
+results            command results and their encoding
+read               lookups, attributes, listings, layouts, and scans for workers
+queries            read-only queries between metadata nodes
+check              paged fsck queries
+repair             fsck repairs
+conflict           the inodes, entries and shards that an operation touches
+keys               the key layout
+records            the record formats
+draft              the atomic change set of one operation
+quota              quota accounting and enforcement
+quota_commands     the quota commands
+ledger             the quota usage changes of one batch
+limiting           applies quota caps, reservations and tree marks
+needs              predicts the quota that a batch lacks
+estimates          quota estimates for each operation type
+totals             quota usage queries and recounts
+snapshot_commands  the snapshot and trash commands
+trash              retention of deleted inodes
+versions           old record versions kept for snapshots
+history            a read-only view of a snapshot
+sessions           exactly-once operations and their stored replies
+namespace          create, unlink, rmdir, link, unnamed files
+renaming           rename within the shard
+annexes            hidden subdirectories for gateway state
+entries            directory entry storage
+links              link and entry counts
+access             permission checks
+protection         immutable, append-only and locked inodes
+acl                POSIX ACLs
+change             attribute updates shared by shards and clients
+attributes         chmod, chown, truncate, utimes
+xattrs             extended attributes
+files              committing extents and truncating
+pages              extent pages and their reverse references
+extents            operations on extent lists
+leases             WRITE leases
+journal            validation and replay of fsync journals
+packing            moves inline chunks into segments
+live               finds the referenced chunks of segments
+relocation         moves chunk references between segments
+reencryption       replaces chunks encrypted with old volume keys
+collection         condemned and deleted segments
+orphans            incremental reclamation of unlinked inodes
+trimming           incremental cleanup after truncating a large file
+transactions       two-phase commit across shards
+steps              transaction steps: check, hold, apply, release
+intents            stored transaction state
+mirror             a shard at a secondary site
+mirror_commands    the site replication commands
+local_snapshots    snapshots of one site, beneath the replicated records
+name_filter        a Bloom filter of file names
+locks              transaction locks and pins
+file_locks         flock and POSIX byte-range locks
+copying            range copies by reference
+
+The error messages of client operations are part of the stored format; see `sessions`.
 """

@@ -1,16 +1,16 @@
-"""Who may do what: the one decision for shards, for clients under delegations, for every gateway.
+"""Permission checks shared by shards, clients with delegations, and all gateways.
 
-A *caller* is a user, a group and supplementary groups; None is the cluster itself, or root of a
-mount that is not squashed: nothing is checked. User 0 may do what root may. Decisions look only at
-what an inode says (mode, owner, access list) and at the operation, so a client that holds an
-inode's lease decides as its shard does.
+A *caller* is a uid, a gid and supplementary groups. None stands for the cluster itself or for root
+on a mount without squashing, and skips all checks. User 0 has root's privileges. A check depends
+only on the operation and the inode's mode, owner and ACL, so a client that holds the inode's lease
+reaches the same decision as the shard.
 
-What Linux checks before it calls a file system (path_resolution(7), `fs/namei.c`, `fs/attr.c`,
-`fs/xattr.c`), with its errno: EACCES where permission bits say no, EPERM where ownership does. A
-shard checks the directory or inode that an operation names; the directories on the way there are
-checked by whoever walks, name by name. What a descriptor was opened for is decided at open.
+These are the checks that Linux makes before it calls a file system (path_resolution(7),
+`fs/namei.c`, `fs/attr.c`, `fs/xattr.c`), with the same errno: EACCES for permission bits, EPERM for
+ownership. A shard checks only the directory or inode that an operation names; the path walk checks
+the ancestors. A descriptor's access mode is checked at open.
 
-Capabilities and user namespaces are not known here. A mount leaves them to the kernel, and names a
+Capabilities and user namespaces are not modelled. A mount leaves them to the kernel, and passes a
 caller only where the kernel's decision is not enough (`cfs.fs.gateway.fuse.permissions`).
 """
 
@@ -26,17 +26,17 @@ from cfs.core.meta import acl as lists
 
 READ, WRITE, SEARCH = 4, 2, 1
 _CHANGE = WRITE | SEARCH
-_HOW, _READ_ONLY, _WRITE_ONLY, _TRUNCATE, _FOR_EXECUTION = 3, 0, 1, 0o1000, 0x20
-"""Linux's O_ACCMODE, O_RDONLY, O_WRONLY, O_TRUNC, and what it adds for a file to be executed."""
+_ACCESS_MODE, _READ_ONLY, _WRITE_ONLY, _TRUNCATE, _FOR_EXECUTION = 3, 0, 1, 0o1000, 0x20
+"""Linux's O_ACCMODE, O_RDONLY, O_WRONLY, O_TRUNC and FMODE_EXEC."""
 _DEVICES = frozenset({stat.S_IFCHR, stat.S_IFBLK})
 CAPABILITY = b"security.capability"
-"""What a program may do beyond its user's rights; who changes the file takes it away."""
+"""The extended attribute that holds file capabilities; modifying the file removes it."""
 _SPACES = frozenset({b"user", b"trusted", b"security"})
 _WITH_USER_XATTRS = frozenset({stat.S_IFREG, stat.S_IFDIR})
 
 
 class Subject(Protocol):
-    """What a decision looks at: `Inode` and `Attr` have it."""
+    """The fields that a permission check reads; both `Inode` and `Attr` have them."""
 
     @property
     def mode(self) -> int: ...
@@ -48,28 +48,28 @@ class Subject(Protocol):
     def acl(self) -> bytes: ...
 
 
-def permits(there: Subject, caller: Caller, want: int) -> bool:
-    """Tell whether the caller has all of `want` (READ, WRITE, SEARCH), by mode or access list."""
-    mode, uid = there.mode, caller.uid
+def permits(inode: Subject, caller: Caller, want: int) -> bool:
+    """Return whether the mode or ACL grants the caller all of `want` (READ, WRITE, SEARCH)."""
+    mode, uid = inode.mode, caller.uid
     if not uid:
         return want != SEARCH or bool(mode & 0o111) or stat.S_ISDIR(mode)
-    if uid == there.uid:
+    if uid == inode.uid:
         return mode >> 6 & want == want
-    if there.acl and mode & 0o070:  # as Linux: a mask of nothing leaves group and other bits
-        return _by_list(there, caller, want)
-    if in_group(caller, there.gid):
+    if inode.acl and mode & 0o070:  # as in Linux, an empty mask falls back to the mode
+        return _acl_permits(inode, caller, want)
+    if in_group(caller, inode.gid):
         mode >>= 3
     return mode & want == want
 
 
-def _by_list(there: Subject, caller: Caller, want: int) -> bool:
-    acl = lists.of_mode(there.mode, there.acl)
+def _acl_permits(inode: Subject, caller: Caller, want: int) -> bool:
+    acl = lists.of_mode(inode.mode, inode.acl)
     mask = acl.mask or 0
     for number, bits in acl.users:
         if number == caller.uid:
             return bits & mask & want == want
     member = False
-    for number, bits in ((there.gid, acl.group), *acl.groups):
+    for number, bits in ((inode.gid, acl.group), *acl.groups):
         if in_group(caller, number):
             if bits & mask & want == want:
                 return True
@@ -78,43 +78,46 @@ def _by_list(there: Subject, caller: Caller, want: int) -> bool:
 
 
 def in_group(caller: Caller, gid: int) -> bool:
-    """Tell whether the caller is in a group."""
+    """Return whether the caller is a member of a group."""
     return gid == caller.gid or gid in caller.groups
 
 
 def check(there: Subject, caller: Caller | None, want: int) -> None:
-    """Raise EACCES unless the caller has all of `want`."""
+    """Raise EACCES unless the caller has all the permissions in `want`."""
     if caller is not None and not permits(there, caller, want):
         raise FsError(errno.EACCES, f"user {caller.uid} may not: mode {there.mode & 0o7777:o}")
 
 
 def may_enter(directory: Subject, caller: Caller | None) -> None:
-    """Let a name be looked up. Raises EACCES."""
+    """Check that the caller may search a directory. Raises EACCES."""
     if caller is not None:
         check(directory, caller, SEARCH)
 
 
 def wanted(flags: int) -> int:
-    """Give what open(2) with these flags wants of the file."""
-    how = flags & _HOW
-    if how == _READ_ONLY:
+    """Return the permissions that open(2) requires for these flags."""
+    access_mode = flags & _ACCESS_MODE
+    if access_mode == _READ_ONLY:
         want = SEARCH if flags & _FOR_EXECUTION else READ
     else:
-        want = WRITE if how == _WRITE_ONLY else READ | WRITE
+        want = WRITE if access_mode == _WRITE_ONLY else READ | WRITE
     return want | WRITE if flags & _TRUNCATE else want
 
 
-# --- names ---------------------------------------------------------------------------------------
+# --- directory entries
 
 
 def may_add(directory: Subject, caller: Caller | None) -> None:
-    """Let a name come into a directory. Raises EACCES."""
+    """Check that the caller may add an entry to a directory. Raises EACCES."""
     if caller is not None:
         check(directory, caller, _CHANGE)
 
 
 def may_make(directory: Subject, op: Create | MakeOrphan) -> None:
-    """Let an inode be made. Raises EACCES, EPERM (a device; another owner than the caller)."""
+    """Check that the caller may create an inode.
+
+    Raises EACCES, or EPERM for a device or an owner other than the caller.
+    """
     caller = op.caller
     if caller is None:
         return
@@ -127,87 +130,91 @@ def may_make(directory: Subject, op: Create | MakeOrphan) -> None:
         raise FsError(errno.EPERM, f"user {caller.uid} may not make what is another's")
 
 
-def may_remove(directory: Subject, there: Subject, caller: Caller | None) -> None:
-    """Let a name go from a directory. Raises EACCES, EPERM (sticky, and neither is theirs)."""
+def may_remove(directory: Subject, inode: Subject, caller: Caller | None) -> None:
+    """Check that the caller may remove a directory entry. Raises EACCES, EPERM (sticky bit)."""
     if caller is None:
         return
     check(directory, caller, _CHANGE)
     if (
         directory.mode & stat.S_ISVTX
         and caller.uid
-        and caller.uid not in {there.uid, directory.uid}
+        and caller.uid not in {inode.uid, directory.uid}
     ):
         raise FsError(errno.EPERM, f"user {caller.uid} may not: the directory is sticky")
 
 
 def may_rename(
-    caller: Caller | None, old: Subject, new: Subject, moved: Subject, there: Subject | None, *,
+    caller: Caller | None, old: Subject, new: Subject, moved: Subject, replaced: Subject | None, *,
     crosses: bool, exchange: bool = False,
 ) -> None:  # fmt: skip
-    """Let `moved` go from `old` to `new`, over `there`, if any; `crosses`: the two are not one.
+    """Check that the caller may rename `moved` from directory `old` to directory `new`.
 
+    `replaced` is the inode at the new name, if any. `crosses` means that the directories differ.
     Raises EACCES, EPERM.
     """
     if caller is None:
         return
     may_remove(old, moved, caller)
-    if there is None:
+    if replaced is None:
         may_add(new, caller)
     else:
-        may_remove(new, there, caller)
+        may_remove(new, replaced, caller)
     if crosses and stat.S_ISDIR(moved.mode):
         check(moved, caller, WRITE)  # its `..` changes
-    if crosses and exchange and there is not None and stat.S_ISDIR(there.mode):
-        check(there, caller, WRITE)
+    if crosses and exchange and replaced is not None and stat.S_ISDIR(replaced.mode):
+        check(replaced, caller, WRITE)
 
 
 # --- attributes ----------------------------------------------------------------------------------
 
 
-def may_set(there: Subject, op: SetAttr) -> None:
-    """Let attributes be set. Raises EPERM (not the owner), EACCES (size, and times of now)."""
+def may_set(inode: Subject, op: SetAttr) -> None:
+    """Check that the caller may set these attributes.
+
+    Raises EPERM (not the owner) or EACCES (no write permission to truncate or touch).
+    """
     caller = op.caller
     if caller is None or not caller.uid:
         return
-    owner = caller.uid == there.uid
-    given = op.gid is None or (owner and (op.gid == there.gid or in_group(caller, op.gid)))
-    kept = op.uid is None or (owner and op.uid == there.uid)
-    if not given or not kept or not (owner or op.mode is None):
+    owner = caller.uid == inode.uid
+    gid_allowed = op.gid is None or (owner and (op.gid == inode.gid or in_group(caller, op.gid)))
+    uid_allowed = op.uid is None or (owner and op.uid == inode.uid)
+    if not gid_allowed or not uid_allowed or not (owner or op.mode is None):
         raise FsError(errno.EPERM, f"user {caller.uid} may not change owner or mode")
     if op.size is not None:
-        check(there, caller, WRITE)
+        check(inode, caller, WRITE)
     elif not owner and (op.atime_ns is not None or op.mtime_ns is not None):
         if not op.now or op.atime_ns is None or op.mtime_ns is None:
             raise FsError(errno.EPERM, f"user {caller.uid} may not set times")
-        check(there, caller, WRITE)
+        check(inode, caller, WRITE)
 
 
-def mode_after(there: Subject, op: SetAttr) -> int:
-    """Give the mode that an operation leaves.
+def mode_after(inode: Subject, op: SetAttr) -> int:
+    """Return the inode's mode after a `SetAttr`.
 
-    Set-user-id, and set-group-id of what its group may execute, go with a change of owner and,
-    where asked for, of the size; set-group-id is not for a group that the caller is not in.
+    A change of owner, or `drop_ids`, clears setuid, and setgid on a group-executable file. A caller
+    outside the file's group cannot set setgid.
     """
-    mode = there.mode if op.mode is None else stat.S_IFMT(there.mode) | op.mode & 0o7777
+    mode = inode.mode if op.mode is None else stat.S_IFMT(inode.mode) | op.mode & 0o7777
     caller = op.caller
     if op.mode is not None and mode & stat.S_ISGID and caller is not None and caller.uid:
-        gid = there.gid if op.gid is None else op.gid
+        gid = inode.gid if op.gid is None else op.gid
         if not in_group(caller, gid):
             mode &= ~stat.S_ISGID
     if (op.drop_ids or op.uid is not None or op.gid is not None) and not stat.S_ISDIR(mode):
         mode = without_ids(mode)
-        if op.drop_ids and not keeps_group_id(there, caller):
+        if op.drop_ids and not keeps_group_id(inode, caller):
             mode &= ~stat.S_ISGID
     return mode
 
 
-def keeps_group_id(there: Subject, caller: Caller | None) -> bool:
-    """Tell whether one who changes a file may leave it set-group-id that its group cannot use."""
-    return caller is None or not caller.uid or in_group(caller, there.gid)
+def keeps_group_id(inode: Subject, caller: Caller | None) -> bool:
+    """Return whether the caller's write preserves setgid on a file without group execute."""
+    return caller is None or not caller.uid or in_group(caller, inode.gid)
 
 
 def without_ids(mode: int) -> int:
-    """Give the mode of a file that was written by one who may not keep its set-id bits."""
+    """Return a file's mode after an unprivileged write has cleared its set-id bits."""
     mode &= ~stat.S_ISUID
     return mode & ~stat.S_ISGID if mode & stat.S_IXGRP else mode
 
@@ -215,24 +222,24 @@ def without_ids(mode: int) -> int:
 # --- extended attributes -------------------------------------------------------------------------
 
 
-def may_set_xattr(there: Subject, op: SetXattr | RemoveXattr) -> None:
-    """Let an extended attribute be set or removed. Raises EPERM, EACCES, EOPNOTSUPP."""
+def may_set_xattr(inode: Subject, op: SetXattr | RemoveXattr) -> None:
+    """Check that the caller may set or remove an xattr. Raises EPERM, EACCES, EOPNOTSUPP."""
     caller = op.caller
     if caller is None or not caller.uid:
         return
     space = op.name.partition(b".")[0]
-    owner = caller.uid == there.uid
+    owner = caller.uid == inode.uid
     if op.name in lists.NAMES:
         if not owner:
             raise FsError(errno.EPERM, f"user {caller.uid} may not set an access list")
     elif space == b"user":
-        kind = stat.S_IFMT(there.mode)
-        sticky = kind == stat.S_IFDIR and there.mode & stat.S_ISVTX
+        kind = stat.S_IFMT(inode.mode)
+        sticky = kind == stat.S_IFDIR and inode.mode & stat.S_ISVTX
         if kind not in _WITH_USER_XATTRS or (sticky and not owner):
             raise FsError(errno.EPERM, f"user {caller.uid} may not set {op.name!r} here")
-        check(there, caller, WRITE)
+        check(inode, caller, WRITE)
     elif op.name == CAPABILITY and isinstance(op, RemoveXattr):
-        check(there, caller, WRITE)  # Linux asks for it in the name of who calls fallocate
+        check(inode, caller, WRITE)  # Linux sends this with the credentials of a fallocate caller
     elif space in {b"trusted", b"security"}:
         raise FsError(errno.EPERM, f"only root sets {op.name!r}")
     else:
@@ -240,18 +247,18 @@ def may_set_xattr(there: Subject, op: SetXattr | RemoveXattr) -> None:
 
 
 def check_namespace(name: bytes) -> None:
-    """Refuse to set what is in no namespace of extended attributes. Raises EOPNOTSUPP."""
+    """Raise EOPNOTSUPP if an extended attribute name is in no supported namespace."""
     if name not in lists.NAMES and name.partition(b".")[0] not in _SPACES:
         raise FsError(errno.EOPNOTSUPP, f"{name!r} is in no namespace of extended attributes")
 
 
-def may_get_xattr(there: Subject, name: bytes, caller: Caller | None) -> None:
-    """Let an extended attribute be read. Raises EACCES, ENODATA (what only root sees)."""
+def may_get_xattr(inode: Subject, name: bytes, caller: Caller | None) -> None:
+    """Check that the caller may read an xattr. Raises EACCES, or ENODATA if it is hidden."""
     if caller is None or not caller.uid:
         return
     if name.startswith(b"trusted."):
         raise FsError(errno.ENODATA)
     if name.startswith(b"user."):
-        if stat.S_IFMT(there.mode) not in _WITH_USER_XATTRS:
+        if stat.S_IFMT(inode.mode) not in _WITH_USER_XATTRS:
             raise FsError(errno.ENODATA)
-        check(there, caller, READ)
+        check(inode, caller, READ)

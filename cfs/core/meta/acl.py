@@ -1,16 +1,16 @@
-"""POSIX access control lists: their two formats, and what a new inode inherits.
+"""POSIX ACLs: the stored format, the xattr format, and inheritance.
 
-An inode's access list is kept beside its mode, and only what the mode does not say: the mode's
-owner and other bits are those entries, its group bits are the *mask*. So a chmod changes the mask
-by itself, and a list that says no more than a mode is not kept at all. A directory's default list
-is kept whole.
+An access ACL is stored beside the inode's mode and omits what the mode expresses: the mode's owner
+and other bits are those entries, and its group bits are the *mask*. A chmod therefore updates the
+mask automatically, and an ACL that is equivalent to a mode is not stored. A directory's default ACL
+is stored in full.
 
-    stored    u8 owner, u8 group, u8 other, u8 mask (8: none); then an entry each of five bytes:
-              u8 (0 user, 8 group) | permissions, u32 big-endian id. In an access list owner, other
-              and mask are 0: the mode has them. Empty bytes: no list. The first byte's upper five
-              bits are the version less 1; records are under checksums, so another is no damage
-    xattr     the kernel's `posix_acl_xattr`: u32 version 2; u16 tag, u16 permissions, u32 id each,
-              little endian, in the order of the tags
+    stored    u8 owner, u8 group, u8 other, u8 mask (8: none); then five bytes per entry: u8 (0
+              user, 8 group) | permissions, u32 big-endian id. In an access ACL, owner, other and
+              mask are 0. Empty bytes mean no ACL. The first byte's upper five bits are the version
+              minus 1; records are checksummed, so an unknown version is not corruption
+    xattr     the kernel's `posix_acl_xattr`: u32 version 2; u16 tag, u16 permissions and u32 id per
+              entry, little endian, sorted by tag
 
 The rules are those of acl(5) and of Linux (`fs/posix_acl.c`).
 """
@@ -31,11 +31,11 @@ ACCESS = b"system.posix_acl_access"
 DEFAULT = b"system.posix_acl_default"
 NAMES = frozenset({ACCESS, DEFAULT})
 ENTRIES_MAX = 511
-"""Entries of a list: what fits the page that Linux gives FUSE for it."""
+"""The most entries in an ACL, limited by the single page that Linux gives FUSE for it."""
 
-_FORMAT = Format("an access list", "who is not the owner is refused (EOPNOTSUPP)")
+_FORMAT = Format("an ACL", "access by users other than the owner fails (EOPNOTSUPP)")
 _XATTR_VERSION = 2
-"""Linux's."""
+"""The version of Linux's ACL xattr format."""
 _USER_OBJ, _USER, _GROUP_OBJ, _GROUP, _MASK, _OTHER = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
 _NO_ID = 0xFFFFFFFF
 _NO_MASK = 8
@@ -47,7 +47,7 @@ _ENTRY = Struct(">BI")
 
 
 class Acl(msgspec.Struct, frozen=True, kw_only=True):
-    """A whole list; `users` and `groups` are `(id, permissions)`."""
+    """A complete ACL; `users` and `groups` hold `(id, permissions)` pairs."""
 
     owner: int
     group: int
@@ -58,12 +58,12 @@ class Acl(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def extended(self) -> bool:
-        """Tell whether it says more than a mode can."""
+        """Whether the ACL expresses more than the mode bits can."""
         return self.mask is not None
 
     @property
     def bits(self) -> int:
-        """The nine permission bits of a mode that it amounts to."""
+        """The nine permission bits of the mode that corresponds to this ACL."""
         middle = self.group if self.mask is None else self.mask
         return self.owner << 6 | middle << 3 | self.other
 
@@ -72,15 +72,15 @@ class Acl(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def decode(stored: bytes) -> Acl:
-    """Read a stored list. Raises Malformed, Newer."""
+    """Decode a stored ACL. Raises Malformed, Newer."""
     if stored and stored[0] > 7:
         raise _FORMAT.later((stored[0] >> 3) + 1)
     try:
         owner, group, other, mask = _HEAD.unpack_from(stored)
         users: list[tuple[int, int]] = []
         groups: list[tuple[int, int]] = []
-        for what, number in _ENTRY.iter_unpack(stored[_HEAD.size :]):
-            (groups if what & _GROUP_BIT else users).append((number, what & 7))
+        for flags, number in _ENTRY.iter_unpack(stored[_HEAD.size :]):
+            (groups if flags & _GROUP_BIT else users).append((number, flags & 7))
     except struct_error as error:
         raise Malformed(f"a stored access list does not decode: {error}") from error
     return Acl(
@@ -90,7 +90,7 @@ def decode(stored: bytes) -> Acl:
 
 
 def of_mode(mode: int, stored: bytes) -> Acl:
-    """Give the access list of an inode: its mode, and what is kept beside it."""
+    """Build an inode's access ACL from its mode and its stored entries."""
     owner, middle, other = mode >> 6 & 7, mode >> 3 & 7, mode & 7
     if not stored:
         return Acl(owner=owner, group=middle, other=other)
@@ -102,14 +102,14 @@ def of_mode(mode: int, stored: bytes) -> Acl:
 
 
 def beside_mode(acl: Acl) -> bytes:
-    """Give what is to be kept of an access list beside the mode."""
+    """Encode the part of an access ACL that the mode does not express."""
     if not acl.extended:
         return b""
     return _HEAD.pack(0, acl.group, 0, 0) + _entries(acl)
 
 
 def whole(acl: Acl) -> bytes:
-    """Give what is kept of a default list: all of it."""
+    """Encode a default ACL in full."""
     mask = _NO_MASK if acl.mask is None else acl.mask
     return _HEAD.pack(acl.owner, acl.group, acl.other, mask) + _entries(acl)
 
@@ -120,11 +120,11 @@ def _entries(acl: Acl) -> bytes:
     return b"".join(users + groups)
 
 
-# --- the kernel's --------------------------------------------------------------------------------
+# --- the kernel's xattr format
 
 
 def from_xattr(value: bytes) -> Acl | None:
-    """Read the value of the extended attribute; None: it says that there is no list.
+    """Decode an ACL from its extended attribute value; return None for an empty ACL.
 
     Raises EINVAL (no valid list), EOPNOTSUPP (another version), E2BIG.
     """
@@ -139,17 +139,17 @@ def from_xattr(value: bytes) -> Acl | None:
         raise FsError(errno.E2BIG, f"an access list of {count} entries, at most {ENTRIES_MAX}")
     if not count:
         return None
-    found: dict[int, list[tuple[int, int]]] = {}
+    by_tag: dict[int, list[tuple[int, int]]] = {}
     last = 0
     for tag, bits, number in _XATTR_ENTRY.iter_unpack(value[_XATTR_HEAD.size :]):
         if bits > 7 or tag < last:
             raise FsError(errno.EINVAL, "an access list's entries are out of order or range")
         last = tag
-        found.setdefault(tag, []).append((number, bits))
-    users, groups = found.pop(_USER, []), found.pop(_GROUP, [])
-    single = {tag: entries[0][1] for tag, entries in found.items() if len(entries) == 1}
+        by_tag.setdefault(tag, []).append((number, bits))
+    users, groups = by_tag.pop(_USER, []), by_tag.pop(_GROUP, [])
+    single = {tag: entries[0][1] for tag, entries in by_tag.items() if len(entries) == 1}
     needed = {_USER_OBJ, _GROUP_OBJ, _OTHER} | ({_MASK} if users or groups else set())
-    if len(single) != len(found) or not needed <= single.keys() <= needed | {_MASK}:
+    if len(single) != len(by_tag) or not needed <= single.keys() <= needed | {_MASK}:
         raise FsError(errno.EINVAL, "an access list lacks an entry, or has one twice")
     if any(number == _NO_ID for number, _ in users + groups):
         raise FsError(errno.EINVAL, "an access list names no user or group")
@@ -160,7 +160,7 @@ def from_xattr(value: bytes) -> Acl | None:
 
 
 def to_xattr(acl: Acl) -> bytes:
-    """Give the value of the extended attribute."""
+    """Encode an ACL as an extended attribute value."""
     rows = [(_USER_OBJ, acl.owner, _NO_ID)]
     rows += [(_USER, bits, number) for number, bits in acl.users]
     rows.append((_GROUP_OBJ, acl.group, _NO_ID))
@@ -172,7 +172,7 @@ def to_xattr(acl: Acl) -> bytes:
 
 
 def shown(name: bytes, mode: int, access: bytes, default: bytes) -> bytes | None:
-    """Give the value of one of the two attributes of an inode; None: it has no such list."""
+    """Return an inode's access or default ACL as an xattr value, or None if it has none."""
     if name == ACCESS:
         return to_xattr(of_mode(mode, access)) if access else None
     return to_xattr(decode(default)) if default else None
@@ -182,9 +182,9 @@ def shown(name: bytes, mode: int, access: bytes, default: bytes) -> bytes | None
 
 
 def inherit(default: bytes, mode: int) -> tuple[int, bytes]:
-    """Give mode and stored access list of what is made in a directory with a default list.
+    """Return the mode and stored ACL of a new inode in a directory with a default ACL.
 
-    The mode asked for takes permissions away from the list; the umask is not looked at.
+    The requested mode restricts the ACL's permissions; the umask is ignored.
     """
     acl = decode(default)
     owner, other = acl.owner & mode >> 6 & 7, acl.other & mode
@@ -193,12 +193,17 @@ def inherit(default: bytes, mode: int) -> tuple[int, bytes]:
         group &= mode >> 3
     else:
         mask &= mode >> 3
-    made = Acl(owner=owner, group=group, other=other, mask=mask, users=acl.users, groups=acl.groups)
-    return mode & ~0o777 | made.bits, beside_mode(made)
+    child = Acl(
+        owner=owner, group=group, other=other, mask=mask, users=acl.users, groups=acl.groups
+    )
+    return mode & ~0o777 | child.bits, beside_mode(child)
 
 
 def settable(kind: int, name: bytes, *, clears: bool) -> None:
-    """Refuse a list where there can be none. Raises EOPNOTSUPP (symlink), EACCES (no directory)."""
+    """Check that a file type can have this ACL.
+
+    Raises EOPNOTSUPP for a symlink, and EACCES for a default ACL on a non-directory.
+    """
     if kind == stat.S_IFLNK:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no access list")
     if name == DEFAULT and kind != stat.S_IFDIR and not clears:

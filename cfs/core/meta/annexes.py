@@ -21,7 +21,7 @@ from cfs.core.meta.namespace import new_inode
 
 
 def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
-    """Apply `MakeAnnex`."""
+    """Create a directory's hidden annex for gateway state (`MakeAnnex`)."""
     parent = links.open_directory(draft, op.parent)
     locks.check_name_free(draft, op.parent, ANNEX)
     if find(draft, op.parent, ANNEX) is not None:
@@ -37,7 +37,7 @@ def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
 
 
 def set_exempt(draft: Draft, _session: int, op: SetExempt) -> tuple[Attr, ...]:
-    """Apply `SetExempt`."""
+    """Set or clear a file's exemption from quotas (`SetExempt`)."""
     inode = files.regular(draft, op.ino)
     draft.ledger.enforced = False  # the bytes are stored already
     flags = inode.flags | EXEMPT if op.exempt else inode.flags & ~EXEMPT

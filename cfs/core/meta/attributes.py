@@ -32,7 +32,7 @@ def set_attributes(draft: Draft, _session: int, op: SetAttr) -> tuple[Attr, ...]
 
 
 def accessed(draft: Draft, command: Accessed) -> Done:
-    """Apply `Accessed`; nothing else of an inode changes, so whoever has cached it may go on."""
+    """Update access times (`Accessed`). No other field changes, so cached inodes stay valid."""
     for ino, read_ns in command.times:
         inode = draft.find(ino)
         if inode is not None and moves(inode, read_ns):
@@ -41,13 +41,13 @@ def accessed(draft: Draft, command: Accessed) -> Done:
 
 
 def moves(inode: Inode, read_ns: int) -> bool:
-    """Tell whether a read that a client tells of counts; not if it was changed since."""
+    """Return whether a reported read updates atime; it does not if the inode changed since."""
     due = is_due(inode.atime_ns, inode.mtime_ns, inode.ctime_ns, read_ns)
     return due and inode.ctime_ns < read_ns <= TIME_MAX
 
 
 def check(inode: Inode | Attr, op: SetAttr) -> None:
-    """Refuse what cannot or may not be set. Raises EFBIG, EINVAL, EISDIR, EACCES, EPERM."""
+    """Validate and authorise a `SetAttr`. Raises EFBIG, EINVAL, EISDIR, EACCES, EPERM."""
     check_values(op)
     if op.size is not None:
         _check_size(inode, op.ino, op.size)
@@ -55,7 +55,7 @@ def check(inode: Inode | Attr, op: SetAttr) -> None:
 
 
 def check_values(op: SetAttr) -> None:
-    """Refuse numbers that nothing can have. Raises EFBIG, EINVAL."""
+    """Reject out-of-range attribute values. Raises EFBIG, EINVAL."""
     check_owner(op.uid, op.gid)
     for time_ns in (op.atime_ns, op.mtime_ns):
         if time_ns is not None and not -TIME_MAX <= time_ns <= TIME_MAX:

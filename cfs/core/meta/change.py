@@ -1,8 +1,8 @@
-"""What an operation makes of an inode's attributes: the one rule for the shard and for a client.
+"""The attribute changes that each operation makes, shared by shards and clients.
 
-The shard keeps `Inode`, a client that works under a delegation keeps `Attr`; both have these fields
-and both replace exactly what is given here, so what the client shows before the shard has heard of
-the operation is what the shard will say. `now` is the operation's time, nanoseconds.
+A shard stores `Inode`, and a client with a delegation caches `Attr`. Both replace exactly the
+fields returned here, so the attributes that a client shows before the shard applies an operation
+match the shard's result. `now` is the operation's time in nanoseconds.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def born(
     now: int, *, mode: int, uid: int, gid: int, rdev: int = 0, parent: int = 0,
     target: bytes = b"", acl: bytes = b"", default_acl: bytes = b"", project: int = 0,
 ) -> dict[str, Any]:  # fmt: skip
-    """Give the fields of a new inode with its first link (a directory: two)."""
+    """Return the fields of a new inode, with one link (two for a directory)."""
     return {
         "mode": mode,
         "nlink": 2 if stat.S_ISDIR(mode) else 1,
@@ -45,51 +45,51 @@ def born(
     }
 
 
-def entries(there: Inode | Attr, now: int, *, came: int, subdirectories: int) -> dict[str, Any]:
-    """Give what changes in a directory when entries come or, negative, go."""
+def entries(inode: Inode | Attr, now: int, *, came: int, subdirectories: int) -> dict[str, Any]:
+    """Return a directory's changed fields after adding entries (removing, if negative)."""
     return {
-        "nlink": there.nlink + subdirectories,
-        "size": there.size + came,
+        "nlink": inode.nlink + subdirectories,
+        "size": inode.size + came,
         "mtime_ns": now,
         "ctime_ns": now,
-        "version": there.version + 1,
-        "data_version": there.data_version + 1,
+        "version": inode.version + 1,
+        "data_version": inode.data_version + 1,
     }
 
 
 def links(
-    there: Inode | Attr, now: int, difference: int, parent: int | None = None
+    inode: Inode | Attr, now: int, difference: int, parent: int | None = None
 ) -> dict[str, Any]:
-    """Give what changes in an inode when names come or go; `parent`: a directory's new `..`.
+    """Return an inode's changed fields after a link change; `parent` is a new `..`.
 
     A directory loses its own `.` with its only name.
     """
-    gone = difference < 0 and stat.S_ISDIR(there.mode)
+    gone = difference < 0 and stat.S_ISDIR(inode.mode)
     return {
-        "nlink": 0 if gone else there.nlink + difference,
-        "parent": there.parent if parent is None else parent,
+        "nlink": 0 if gone else inode.nlink + difference,
+        "parent": inode.parent if parent is None else parent,
         "ctime_ns": now,
-        "version": there.version + 1,
+        "version": inode.version + 1,
     }
 
 
-def attributes(there: Inode | Attr, op: SetAttr, now: int, *, resized: bool) -> dict[str, Any]:
-    """Give what `op` changes, but for `size` and `allocated`."""
-    mtime_ns = there.mtime_ns if op.size is None else now
+def attributes(inode: Inode | Attr, op: SetAttr, now: int, *, resized: bool) -> dict[str, Any]:
+    """Return the fields that a `SetAttr` changes, except `size` and `allocated`."""
+    mtime_ns = inode.mtime_ns if op.size is None else now
     return {
-        "mode": there.mode if _keeps_mode(op) else access.mode_after(there, op),
-        "uid": there.uid if op.uid is None else op.uid,
-        "gid": there.gid if op.gid is None else op.gid,
-        "atime_ns": there.atime_ns if op.atime_ns is None else op.atime_ns,
+        "mode": inode.mode if _keeps_mode(op) else access.mode_after(inode, op),
+        "uid": inode.uid if op.uid is None else op.uid,
+        "gid": inode.gid if op.gid is None else op.gid,
+        "atime_ns": inode.atime_ns if op.atime_ns is None else op.atime_ns,
         "mtime_ns": mtime_ns if op.mtime_ns is None else op.mtime_ns,
         "ctime_ns": now,
-        "version": there.version + 1,
-        "data_version": there.data_version + resized,
+        "version": inode.version + 1,
+        "data_version": inode.data_version + resized,
     }
 
 
 def xattrs(there: Inode | Attr, now: int) -> dict[str, Any]:
-    """Give what changes in an inode whose extended attributes change."""
+    """Return the inode fields that change when its extended attributes change."""
     return {"ctime_ns": now, "version": there.version + 1}
 
 
@@ -98,10 +98,10 @@ def _keeps_mode(op: SetAttr) -> bool:
 
 
 def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
-    """Give mode, owner, access lists and quota tree of a new inode.
+    """Return the mode, owner, ACLs and quota tree of a new inode.
 
-    A setgid directory passes its group on, and itself to directories. A directory with a default
-    access list gives what it makes that list instead of the umask, and directories the default too.
+    A setgid directory passes on its group, and its setgid bit to subdirectories. A default ACL
+    takes the place of the umask, and subdirectories inherit it as their default ACL too.
     """
     mode, gid, acl, default = op.mode, op.gid, b"", b""
     if parent.default_acl and not stat.S_ISLNK(mode):
@@ -127,7 +127,7 @@ def _keeps_group(parent: Inode | Attr, op: Create | MakeOrphan) -> bool:
 
 
 def heritage(parent: Inode | Attr) -> bytes:
-    """Name what a directory passes on: two that pass on the same have the same."""
+    """Encode what new inodes inherit from a directory, for comparison by equality."""
     passed = parent.gid if parent.mode & stat.S_ISGID else -1
     tree = parent.project.to_bytes(8, "big") if parent.project else b""
     return passed.to_bytes(5, "big", signed=True) + tree + parent.default_acl

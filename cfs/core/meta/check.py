@@ -1,7 +1,7 @@
-"""What fsck asks of a shard: its entries and inodes, page by page, and whether files are whole.
+"""Paged fsck queries that list a shard's entries and inodes and verify extent maps.
 
-Pages are read from the leader's state in its loop, so each is bounded: `ROWS_MAX` rows, and
-`PAGES_MAX` pages of extents. What concerns several shards is compared by who asks.
+The leader reads each page in its event loop, so a page is limited to `ROWS_MAX` rows and
+`PAGES_MAX` extent pages. The caller does the cross-shard checks.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ PAGES_MAX = 128
 
 
 class EntryPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="entrypage"):
-    """Ask for the next names of the shard; `after` is the last key, empty at first."""
+    """Ask for the shard's next directory entries; `after` is the last key, empty at first."""
 
     after: bytes = b""
 
 
 class EntryRow(msgspec.Struct, frozen=True, array_like=True):
-    """A name."""
+    """A directory entry reported to fsck."""
 
     parent: int
     ino: int
@@ -35,21 +35,21 @@ class EntryRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EntryRows(msgspec.Struct, frozen=True, array_like=True):
-    """Names, and where to go on; empty: that was all."""
+    """A page of directory entries and the cursor for the next, empty at the end."""
 
     rows: tuple[EntryRow, ...]
     after: bytes
 
 
 class InodePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="inodepage"):
-    """Ask for the next inodes of the shard, after a number; `at`: go on inside the next file."""
+    """Ask for the inodes after number `after`; `at` is the offset to resume in the first."""
 
     after: int = 0
     at: int = 0
 
 
 class InodeRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An inode, and what is wrong with its extents (of those looked at: `allocated` bytes)."""
+    """An inode reported to fsck, with the allocated bytes and faults of the checked extents."""
 
     ino: int
     mode: int
@@ -57,17 +57,17 @@ class InodeRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     size: int
     parent: int
     orphan: bool
-    """It is noted as one to be reclaimed, or as lying in the trash."""
+    """Whether the inode is on the orphan list or in the trash."""
     allocated: int
     held: int
-    """What the inode says is allocated."""
+    """The allocated size recorded in the inode."""
     said: str = ""
     cut: bool = False
-    """The file goes on in the next page."""
+    """Whether the check of this file continues in the next page."""
 
 
 class InodeRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Inodes, where to go on (0: that was all), and the shard's own counters."""
+    """A page of inodes, the cursor for the next (0 at the end), and the shard's counters."""
 
     rows: tuple[InodeRow, ...]
     after: int
@@ -84,15 +84,15 @@ class EntriesOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class Missing(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `EntriesOf`."""
+    """The queried inodes that do not exist."""
 
     inos: tuple[int, ...]
 
 
-def entry_rows(kv: Reader, asked: EntryPage) -> EntryRows:
-    """Answer `EntryPage`."""
+def entry_rows(kv: Reader, query: EntryPage) -> EntryRows:
+    """Return one page of directory entries for fsck."""
     rows: list[EntryRow] = []
-    start = asked.after + b"\0" if asked.after else b"d"
+    start = query.after + b"\0" if query.after else b"d"
     for key, value in kv.scan(start, prefix_end(b"d")):
         parent = keys.number_at(key, 1)
         rows += [EntryRow(parent, s.ino, s.kind, s.name) for s in ENTRIES.decode(value).slots]
@@ -101,15 +101,15 @@ def entry_rows(kv: Reader, asked: EntryPage) -> EntryRows:
     return EntryRows(tuple(rows), b"")
 
 
-def inode_rows(kv: Reader, asked: InodePage) -> InodeRows:
-    """Answer `InodePage`."""
+def inode_rows(kv: Reader, query: InodePage) -> InodeRows:
+    """Return one page of inodes for fsck, checking their extents."""
     rows: list[InodeRow] = []
     budget = PAGES_MAX
-    after, at = asked.after, 0
-    for key, value in kv.scan(keys.inode(asked.after + 1), prefix_end(b"i")):
+    after, at = query.after, 0
+    for key, value in kv.scan(keys.inode(query.after + 1), prefix_end(b"i")):
         ino = keys.number_at(key, 1)
         inode = INODE.decode(value)
-        begin = asked.at if not rows else 0
+        begin = query.at if not rows else 0
         row, reached, used = _row(kv, ino, inode, begin, budget)
         rows.append(row)
         budget -= used
@@ -132,15 +132,15 @@ def inode_rows(kv: Reader, asked: InodePage) -> InodeRows:
     )
 
 
-def missing(kv: Reader, asked: EntriesOf) -> Missing:
-    """Answer `EntriesOf`."""
-    return Missing(tuple(i for i in asked.inos if kv.get(keys.inode(i)) is None))
+def missing(kv: Reader, query: EntriesOf) -> Missing:
+    """Return the queried inodes that do not exist."""
+    return Missing(tuple(i for i in query.inos if kv.get(keys.inode(i)) is None))
 
 
 def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[InodeRow, int, int]:
-    allocated, said, reached, used = 0, "", inode.size, 0
+    allocated, problem, reached, used = 0, "", inode.size, 0
     if stat.S_ISREG(inode.mode):
-        allocated, said, reached, used = _tiles(kv, ino, inode.size, begin, budget)
+        allocated, problem, reached, used = _tiles(kv, ino, inode.size, begin, budget)
     noted = keys.trashed(inode.trashed, ino) if inode.trashed else keys.orphan(ino)
     return (
         InodeRow(
@@ -152,8 +152,8 @@ def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[I
             orphan=kv.get(noted) is not None,
             allocated=allocated,
             held=inode.allocated,
-            said=said,
-            cut=not said and reached < inode.size,
+            said=problem,
+            cut=not problem and reached < inode.size,
         ),
         reached,
         used,
@@ -161,7 +161,7 @@ def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[I
 
 
 def _tiles(kv: Reader, ino: int, size: int, begin: int, budget: int) -> tuple[int, str, int, int]:
-    """Check pages from `begin` on: (allocated, what is wrong, how far, pages)."""
+    """Check extents from `begin`; return (allocated, problem, offset reached, pages read)."""
     allocated, expected, used = 0, begin, 0
     for key, value in kv.scan(keys.page(ino, begin), keys.page(ino, max(size, begin))):
         if used >= max(budget, 1):
@@ -171,24 +171,24 @@ def _tiles(kv: Reader, ino: int, size: int, begin: int, budget: int) -> tuple[in
         pages.decode_into(tiles, keys.number_at(key, 9), value)
         for tile in tiles:
             if tile.offset != expected or tile.length <= 0:
-                return allocated, f"its extents do not tile it at {expected}", expected, used
+                return allocated, f"its extents have a gap or overlap at {expected}", expected, used
             expected = tile.offset + tile.length
             if tile.kind is ExtentKind.HOLE:
                 continue
             allocated += tile.length
-            if said := _refers(kv, ino, tile):
-                return allocated, said, expected, used
+            if problem := _check_reference(kv, ino, tile):
+                return allocated, problem, expected, used
     if expected != size:
-        said = f"its extents end at {expected}, its size is {size}"
-        return allocated, said, size, used
+        problem = f"its extents end at {expected}, its size is {size}"
+        return allocated, problem, size, used
     return allocated, "", size, used
 
 
-def _refers(kv: Reader, ino: int, tile: Extent) -> str:
+def _check_reference(kv: Reader, ino: int, tile: Extent) -> str:
     if tile.kind is ExtentKind.CHUNK:
         key = keys.reference(tile.segment, ino, tile.offset >> keys.BUCKET_SHIFT)
         if kv.get(key) is None:
             return f"its extent at {tile.offset} is not counted as a reference"
     elif kv.get(keys.inline(ino, tile.inline_id)) is None:
-        return f"its extent at {tile.offset} names inline bytes that are not there"
+        return f"its extent at {tile.offset} refers to missing inline data"
     return ""

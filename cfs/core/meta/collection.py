@@ -1,9 +1,9 @@
-"""Garbage: which segments may no longer be referred to, and which nothing refers to.
+"""A shard's part in garbage collection: condemned and deleted segments.
 
-A round condemns segments in every shard; each then refuses new references and counts its live
-ones. Where all are zero and the round still stands everywhere, the segments are deleted and the
-shards told: they refuse them for ever. Deleted ids are kept as ranges of sequences per session,
-joined where they touch. Rounds follow one another: a round at or below the last one closed is void.
+A round condemns segments in every shard. Each shard then refuses new references to them and counts
+its existing ones. If all counts are zero and the round is still active everywhere, the segments are
+deleted, and the shards refuse them permanently. Deleted ids are stored as merged ranges of sequence
+numbers per session. Rounds are sequential: a round at or below the last closed one is void.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def check_segments(draft: Draft, segments: Iterable[bytes]) -> None:
 
 
 def condemn(draft: Draft, command: Condemn) -> Condemned:
-    """Apply `Condemn`."""
+    """Forbid new references to segments and count the existing ones (`Condemn`)."""
     _check_ids(command.segments)
     if command.round <= draft.state.round_closed:
         return Condemned(live=(-1,) * len(command.segments))
@@ -64,8 +64,8 @@ def condemn(draft: Draft, command: Condemn) -> Condemned:
 
 
 def withdraw(draft: Draft, command: Withdraw) -> Done:
-    """Apply `Withdraw`."""
-    for key in _standing(draft, command.round):
+    """Close a garbage collection round and lift its condemnations (`Withdraw`)."""
+    for key in _condemned_keys(draft, command.round):
         draft.delete(key)
         draft.state.condemned -= 1
     draft.state.round_closed = max(draft.state.round_closed, command.round)
@@ -73,12 +73,12 @@ def withdraw(draft: Draft, command: Withdraw) -> Done:
 
 
 def standing(kv: Reader, number: int) -> Stands:
-    """Count what a round condemns."""
-    return Stands(count=len(_standing(kv, number)))
+    """Count the segments that a garbage collection round currently condemns."""
+    return Stands(count=len(_condemned_keys(kv, number)))
 
 
 def collected(draft: Draft, command: Collected) -> Gone:
-    """Apply `Collected`; a segment that extents here refer to is not taken as deleted."""
+    """Record segments as deleted (`Collected`), except those still referenced here."""
     _check_ids(command.segments)
     live: list[bytes] = []
     for segment in command.segments:
@@ -99,7 +99,7 @@ def references(kv: Reader, segment: bytes) -> int:
 
 
 def is_deleted(kv: Reader, segment: bytes) -> bool:
-    """Tell whether a segment is deleted."""
+    """Return whether a segment is recorded as deleted."""
     session = session_of_segment(SegmentId(segment))
     sequence = sequence_of_segment(SegmentId(segment))
     below = _range_at_or_below(kv, session, sequence)
@@ -131,13 +131,13 @@ def _add_deleted(draft: Draft, segment: bytes) -> None:
 
 def _range_at_or_below(kv: Reader, session: int, sequence: int) -> tuple[int, int] | None:
     start, end = keys.deleted(session, 0), keys.deleted(session, sequence) + b"\0"
-    found = next(kv.scan(start, end, reverse=True), None)
-    if found is None:
+    record = next(kv.scan(start, end, reverse=True), None)
+    if record is None:
         return None
-    return keys.number_at(found[0], 9), DELETED.decode(found[1]).last
+    return keys.number_at(record[0], 9), DELETED.decode(record[1]).last
 
 
-def _standing(kv: Reader, number: int) -> list[bytes]:
+def _condemned_keys(kv: Reader, number: int) -> list[bytes]:
     return [
         key
         for key, value in kv.scan(b"c", prefix_end(b"c"))

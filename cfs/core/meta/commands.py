@@ -1,48 +1,48 @@
-"""Commands of a shard, as they stand in its Raft log, and what each results in.
+"""The commands in a shard's Raft log, and their encoding.
 
-One entry is a `Batch`: msgpack array `[time_ns, [command, ...]]`, each command and each step a
-tagged array. `Shard.apply` gives one result a command: for `ClientOps` a list of `OpResult`, for
-others the `Result` (see `results`) named beside it, or `Failed` with an error and nothing changed.
+A log entry is a `Batch`: the msgpack array `[time_ns, [command, ...]]`, in which each command and
+step is a tagged array. `Shard.apply` returns one result per command: the type listed below (see
+`results`), or `Failed` if the command was refused and changed nothing.
 
-    ClientOps     list[OpResult]    numbered operations of a session
-    InitShard     Done              the shard exists; on shard 0 the root directory too
-    OpenSession   Opened            a session opens, or comes back
-    ExpireSession Done              its WRITE leases and file locks are gone, its number stays
-    DropLeases    Done              recalled WRITE leases are gone
-    Replay        Done              what a client synced and has not committed is in its file
-    Refuse        Refused           an operation's refusal is recorded as its answer
-    Reclaim       Reclaimed         an orphan goes, step by step
-    Pack          Packed            inline chunks become chunks of a segment
-    Relocate      Relocated         chunks of a segment are read from others
-    Reseal        Resealed          pages refer to chunks that were sealed anew
-    RetireKeys    Done              no new extent of an older volume key
-    Condemn       Condemned         no new references; how many live ones there are
-    Withdraw      Done              a round's condemnations end
-    Standing      Stands            what a round still condemns, read through the log
-    Collected     Gone              segments are deleted: refused for ever
-    TxnPrepare    Prepared          validate and lock this shard's part of a transaction
-    TxnDecide     Decided           coordinator: settle the outcome, once
-    TxnFinish     Finished          apply or drop this shard's part
-    TxnForget     Done              every part is finished
-    Mend          Done              fsck: counts of an inode are right again
-    DropEntry     Done              fsck: a name that leads nowhere is gone
-    TakeSnapshot  Done              what is current now is a snapshot
-    DropSnapshot  Done              a snapshot is gone, or never will be
-    SetTrash      Done              how long what is removed stays
-    EmptyTrash    Emptied           what lay in the trash is orphaned
-    SetCaps       Capped            the shard's parts of quotas
-    MarkTree      Marked            a page of a directory belongs to a quota tree
-    Recount       Reclaimed         fsck: what quotas use is counted anew
-    Accessed      Done              inodes were read: their access times move
-    Stage         Done              records of another site's shard are here, and not seen yet
-    Show          Shown             some of them are seen from now on
-    Unstage       Shown             some of them are forgotten
-    Follow        Done              the shard changes by what another site sends alone
-    Lead          Done              the shard is written to here
-    Evict         Scanned           a full secondary releases data that the primary has deleted
-    TakeLocalSnapshot  Done         what is current now is a snapshot of this site alone
-    DropLocalSnapshot  Scanned      a local snapshot is gone, and some of its versions
-    PurgeRetired  Scanned           local snapshots hold less inline data of retired keys
+    ClientOps          list[OpResult]  apply numbered operations of a session
+    InitShard          Done            initialise the shard; shard 0 creates the root directory
+    OpenSession        Opened          open or reopen a session
+    ExpireSession      Done            drop a session's WRITE leases and file locks
+    DropLeases         Done            drop recalled WRITE leases
+    Replay             Done            apply a client's journalled writes to their file
+    Refuse             Refused         record a refusal as an operation's reply
+    Reclaim            Reclaimed       delete part of an orphan
+    Pack               Packed          move inline chunks to a segment
+    Relocate           Relocated       point a segment's chunks at other segments
+    Reseal             Resealed        point pages at re-encrypted chunks
+    RetireKeys         Done            refuse new extents under older volume keys
+    Condemn            Condemned       forbid new references and count existing ones
+    Withdraw           Done            lift a round's condemnations
+    Standing           Stands          count a round's condemnations, through the log
+    Collected          Gone            record segments as permanently deleted
+    TxnPrepare         Prepared        validate and lock this shard's part of a transaction
+    TxnDecide          Decided         decide the outcome once, at the coordinator
+    TxnFinish          Finished        apply or discard this shard's part
+    TxnForget          Done            delete the records of a finished transaction
+    `Mend`             Done            fsck: correct an inode's counts
+    DropEntry          Done            fsck: remove a dangling directory entry
+    TakeSnapshot       Done            take a snapshot
+    DropSnapshot       Done            delete a snapshot, or prevent its creation
+    SetTrash           Done            set the trash retention time
+    EmptyTrash         Emptied         turn inodes in the trash into orphans
+    SetCaps            Capped          set the shard's shares of quotas
+    MarkTree           Marked          assign a page of a directory to a quota tree
+    Recount            Reclaimed       fsck: recount quota usage
+    Accessed           Done            update access times
+    Stage              Done            store records from the primary, not yet visible
+    Show               Shown           make a batch of staged records visible
+    Unstage            Shown           discard a batch of staged records
+    Follow             Done            make the shard a read-only secondary
+    Lead               Done            make the shard writable
+    Evict              Scanned         release data that the primary has deleted
+    TakeLocalSnapshot  Done            take a snapshot at this site only
+    DropLocalSnapshot  Scanned         delete a local snapshot and a batch of its versions
+    PurgeRetired       Scanned         erase local snapshots' inline data under retired keys
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from typing import Annotated, ClassVar, TypeAlias
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are given on
+# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core import levels
 from cfs.core.api.access_times import Accessed as Accessed
 from cfs.core.api.journal import JournalId
@@ -84,9 +84,10 @@ _FORMAT = Format("a command of a shard", "the metadata node stops", levels=())
 
 
 class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="attach"):
-    """Let `name` in `parent` be `ino`; `replaces` is who must be there now (0: nobody).
+    """A transaction step that points the entry `name` in `parent` at `ino`.
 
-    With `exchange` the kinds of the two need not match.
+    `replaces` is the inode that the entry must refer to now, or 0 if it must not exist. With
+    `exchange`, the two file types need not match.
     """
 
     parent: int
@@ -96,9 +97,9 @@ class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="at
     replaces: int = 0
     exchange: bool = False
     heritage: bytes = b""
-    """What the new inode has inherited; the directory must still pass on just that. Empty: any."""
+    """The inherited attributes, which the directory must still pass on; empty accepts any."""
     project: int = -1
-    """The quota tree the directory must be of. -1: any; so too below."""
+    """The quota tree that the directory must be in; -1 accepts any, as in other steps."""
 
 
 class Detach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="detach"):
@@ -123,16 +124,19 @@ class MakeInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="adjust"):
-    """Add to an inode's nlink (0 left: an orphan), give a directory another parent; touch ctime."""
+    """A transaction step that changes an inode's nlink or parent, and updates its ctime.
+
+    An inode left without links becomes an orphan.
+    """
 
     ino: int
     nlink_delta: int = 0
     parent: int | None = None
     thrown_from: tuple[int, bytes] = (0, b"")
-    """Directory and name that it loses, when it is being removed; see `trash`."""
+    """The directory and name of the removed link, recorded in the trash."""
     project: int = -1
     keeps_versions: Annotated[bool, levels.Since(4)] = False
-    """As in the client's operation; see `protection`."""
+    """Whether an S3 gateway sent the operation, so links of locked files may change."""
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty"):
@@ -140,7 +144,7 @@ class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emp
 
     ino: int
     thrown_from: tuple[int, bytes] = (0, b"")
-    """Directory and name that it loses; see `trash`."""
+    """The parent and name of the removed directory, recorded in the trash."""
 
 
 class Stay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
@@ -172,12 +176,12 @@ class ClientOps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     acked: int
     ops: tuple[ClientOp, ...]
     caller: Caller = Caller()
-    """Not looked at: operations carry their own. Older log entries and clients have it."""
+    """Unused credentials, kept for older log entries and clients; operations carry theirs."""
     chained: bool = False
 
 
 class InitShard(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="init"):
-    """Begin the shard; `root` makes inode 1."""
+    """Initialise the shard; `root` creates the root directory, inode 1."""
 
     root: bool
 
@@ -190,13 +194,13 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="expire"):
-    """Take a session's WRITE leases and file locks; refuse its operations until it opens again."""
+    """Revoke a session's WRITE leases and file locks; refuse its operations until reopened."""
 
     session: int
 
 
 class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="drop"):
-    """Take WRITE leases away that the session gave up when they were recalled."""
+    """Remove the WRITE leases that a session gave up in response to a recall."""
 
     session: int
     inos: tuple[int, ...]
@@ -227,16 +231,16 @@ class Reclaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="r
 
 
 class Pack(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="pack"):
-    """Let inline chunks be read from a segment; those overwritten meanwhile are passed over."""
+    """Replace inline chunks with their copies in a segment, skipping overwritten ones."""
 
     ino: int
     replacements: tuple[tuple[int, ChunkRef], ...]
 
 
 class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="relocate"):
-    """Let chunks of `segment` be read from other segments: whichever of `refs` has their id.
+    """Point references to the chunks of `segment` at the new locations in `refs`.
 
-    Looks at so many reverse references after the one with key `after`; see `relocation`.
+    Processes a limited number of reverse references after key `after`; see `relocation`.
     """
 
     segment: bytes
@@ -245,9 +249,9 @@ class Relocate(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Reseal(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reseal"):
-    """Let these pages, named by their keys, refer to chunks sealed with a later volume key.
+    """Point the given extent pages at chunks re-encrypted with a newer volume key.
 
-    `chunks` has, by the old chunk's id, where the same bytes are now; see `resealing`.
+    `pages` holds page keys. `chunks` maps old chunk ids to new locations; see `reencryption`.
     """
 
     LEVEL: ClassVar[int] = 2
@@ -265,14 +269,14 @@ class RetireKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class Condemn(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="condemn"):
-    """Refuse new references to these segments while the round stands."""
+    """Refuse new references to these segments during a garbage collection round."""
 
     round: int
     segments: tuple[bytes, ...]
 
 
 class Withdraw(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="withdraw"):
-    """End a round without collecting."""
+    """End a garbage collection round without deleting segments."""
 
     round: int
 
@@ -284,7 +288,7 @@ class Standing(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
 
 
 class Collected(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="collected"):
-    """These segments are deleted: refuse them for ever."""
+    """Record that these segments are deleted, and refuse references to them permanently."""
 
     round: int
     segments: tuple[bytes, ...]
@@ -300,16 +304,17 @@ class TxnPrepare(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
 
 
 class TxnDecide(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="decide"):
-    """Settle a transaction at its coordinator, together with the answer to the client's operation.
+    """Decide a transaction at its coordinator and record the reply to the client.
 
-    The first decision stands. `steps` are the coordinator's own part, if it was not prepared
-    before: they are prepared and applied in this entry, and when they cannot be the decision is to
-    abort, and the operation stays without an answer. A part prepared here before is finished in
-    this entry too.
+    The first decision is final. `steps` is the coordinator's own part, unless that was prepared
+    earlier. The steps are prepared and applied in this entry; if that fails, the decision is to
+    abort and the operation gets no reply. A part prepared here earlier is also finished in this
+    entry.
 
-    A wish to commit, or one with an answer, comes only from the coordinator's own leader, straight
-    into its log: unlike all other messages it must not arrive again after `TxnForget` while its
-    number is open. A wish to abort without an answer may come from anyone at any time.
+    A request to commit, or one with an `answer`, comes only from the coordinator's own leader,
+    directly into its log: unlike all other messages, it must not arrive again after `TxnForget`
+    while its sequence number is open. Any node may request an abort without an `answer` at any
+    time.
     """
 
     txid: bytes
@@ -343,9 +348,10 @@ class TxnForget(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class Mend(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="mend"):
-    """Set the counts of an inode to what fsck found, if it is still as it was found.
+    """Correct an inode's link count and size, unless they changed since fsck read them.
 
-    `size` counts for directories only: their number of entries. Without links it is an orphan.
+    `size` applies only to directories, where it is the entry count. An inode without links becomes
+    an orphan.
     """
 
     ino: int
@@ -356,7 +362,7 @@ class Mend(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="mend
 
 
 class DropEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="dropentry"):
-    """Remove a name whose inode does not exist."""
+    """Remove a directory entry whose inode does not exist."""
 
     parent: int
     name: bytes
@@ -419,7 +425,7 @@ _decode_command: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Comm
 
 
 def encode_batch(batch: Batch) -> bytes:
-    """Give the bytes of a Raft entry."""
+    """Encode a batch of commands as a Raft entry."""
     return levels.pack(batch)
 
 
@@ -432,7 +438,7 @@ def decode_batch(entry: bytes) -> Batch:
 
 
 def encode_command(command: Command) -> bytes:
-    """Give the bytes of one command: what one meta node asks another's shard leader to propose."""
+    """Encode one command, to send to a shard leader on another metadata node."""
     return _encode(command)
 
 

@@ -1,4 +1,4 @@
-"""What an operation would touch: whose leases to recall, which names to latch, which shards join.
+"""The inodes, entries and shards that an operation touches, for recalls and latches.
 
 Computed from the state before the operation, under the leader's latches; conservative: an inode
 named here may turn out unchanged, one not named here is not changed.
@@ -19,7 +19,7 @@ from cfs.core.meta.records import Slot
 
 
 class Touched(msgspec.Struct, frozen=True, array_like=True):
-    """`inos` are of the shard asked only; `shards` all that take part."""
+    """The inodes (in this shard only), entries and shards that an operation touches."""
 
     inos: tuple[int, ...]
     names: tuple[tuple[int, bytes], ...]
@@ -27,7 +27,7 @@ class Touched(msgspec.Struct, frozen=True, array_like=True):
 
 
 def touched(kv: Reader, op: ClientOp) -> Touched:
-    """Tell what an operation touches, seen from the shard of its (first) directory or inode."""
+    """Return what an operation touches, seen from the shard of its first directory or inode."""
     row = OPERATIONS[type(op)]
     names = row.names(op)
     inos = dict.fromkeys([parent for parent, _ in names])
@@ -55,7 +55,7 @@ def inos_of(steps: Iterable[Step]) -> tuple[int, ...]:
 
 
 def names_of(steps: Iterable[Step]) -> tuple[tuple[int, bytes], ...]:
-    """List the names the steps of one shard change."""
+    """List the directory entries that one shard's transaction steps change."""
     return tuple((s.parent, s.name) for s in steps if isinstance(s, (Attach, Detach)))
 
 

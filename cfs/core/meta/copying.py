@@ -1,9 +1,9 @@
-"""Copying a range of a file by reference, within the shard.
+"""Copying a file range by reference within one shard.
 
-Chunks of segments are shared: the target's extents name the same sealed bytes, and reverse
-references count them. Sealed inline bytes belong to one inode, so each chunk is copied once, with
-a mark that spans all pieces of it. A target is written like by a commit, under its WRITE lease; the
-source is read as it is committed.
+Chunks in segments are shared: the target's extents point at the same ciphertext, and reverse
+references count them. Inline chunks belong to one inode, so each is copied once, with a mark that
+spans all its pieces. The target is written as by a commit, under its WRITE lease. The source is
+read in its committed state.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE
 
 TILES_MAX = 4096
-"""Extents one copy lays down: 16 ms measured."""
+"""The most extents that one range copy writes; measured at 16 ms."""
 INLINE_BYTES_MAX = 4 << 20
 
 
 def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
-    """Apply `CopyRange`; see there for what it raises."""
+    """Copy a file range by reference; `CopyRange` lists the errors."""
     target = files.regular(draft, op.ino)
     links.local(draft, op.source)
     source = files.regular(draft, op.source)
@@ -52,17 +52,17 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
     size = max(target.size, op.to + length)
     if size > files.SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {files.SIZE_MAX}")
-    found = _tiles(draft, op, length)
-    resealing.check_keys(draft, found)
-    collection.check_usable(draft, found)
+    source_tiles = _tiles(draft, op, length)
+    resealing.check_keys(draft, source_tiles)
+    collection.check_usable(draft, source_tiles)
     target = trimming.make_room(draft, op.ino, target, size)
-    tiles = _own_inline(draft, op, found)
+    tiles = _own_inline(draft, op, source_tiles)
     after = files.lay(draft, op.ino, target, tiles, size, op.mtime_ns)
     return after, draft.inode(op.source).attr(op.source)
 
 
 def _tiles(draft: Draft, op: CopyRange, length: int) -> list[Extent]:
-    """Give the source's tiles, cut to the range and moved to where they go."""
+    """Return the source's extents, clipped to the range and shifted to the target offset."""
     stop, shift = op.start + length, op.to - op.start
     moved: list[Extent] = []
     for tile in pages.read(draft, op.source, op.start, stop):
@@ -74,7 +74,7 @@ def _tiles(draft: Draft, op: CopyRange, length: int) -> list[Extent]:
 
 
 def _own_inline(draft: Draft, op: CopyRange, tiles: list[Extent]) -> list[Extent]:
-    """Give every inline chunk of the source a copy that belongs to the target."""
+    """Copy the source's inline chunks to the target inode and repoint the extents."""
     spans: dict[int, tuple[int, int]] = {}
     for tile in tiles:
         if tile.kind is ExtentKind.INLINE:

@@ -1,4 +1,4 @@
-"""The draft of one operation: every change it makes, kept apart until it has succeeded.
+"""The atomic change set ("draft") of one operation, buffered until it succeeds.
 
 A draft is opened on a batch's key-value view. Within an operation all reads see its own changes;
 `commit` writes them down, `rollback` forgets them, so a refused operation changes nothing. The
@@ -52,7 +52,7 @@ class Draft:
         self.local = local_snapshots.read(kv)
         self._time_ns = time_ns
         self._changes: dict[bytes, bytes | None] = {}
-        self._known: dict[int, Inode | None] = {}
+        self._decoded: dict[int, Inode | None] = {}
         self._inodes: dict[int, Inode | None] = {}
         self._references: dict[tuple[bytes, int, int], int] = {}
         self._marks: dict[tuple[int, int], int] = {}
@@ -66,7 +66,7 @@ class Draft:
     # --- the operation as a whole
 
     def tick(self) -> int:
-        """Advance the hybrid logical clock: a stamp no operation had before."""
+        """Advance the hybrid logical clock and return a unique timestamp."""
         state = self.state
         state.hlc = self.now = max(self._time_ns, state.hlc + 1)
         return self.now
@@ -74,7 +74,7 @@ class Draft:
     def commit(self, *, changed: bool = True) -> None:
         """Write the operation's changes to the view and begin the next one.
 
-        Not `changed`: only its answer is recorded, the namespace is as it was.
+        If `changed` is false, the operation is not counted as a change to the namespace.
         """
         uses = self.ledger.look(self, self._inodes)
         if self.local.numbers:
@@ -91,7 +91,7 @@ class Draft:
                 delete(keys.inode(ino))
             else:
                 put(keys.inode(ino), value)
-        self._known.update(self._inodes)
+        self._decoded.update(self._inodes)
         self._inodes.clear()
         self.ledger.take(uses)
         for key, value in self._changes.items():
@@ -111,7 +111,7 @@ class Draft:
         self.tick()
 
     def rollback(self) -> None:
-        """Forget the operation's changes and begin the next one."""
+        """Discard the operation's changes and begin the next operation."""
         self._inodes.clear()
         self._changes.clear()
         self._references.clear()
@@ -123,7 +123,7 @@ class Draft:
         self.tick()
 
     def close(self) -> None:
-        """Write the shard's state and what quotas count; the batch is over."""
+        """Finish the batch by writing the shard's state and quota usage."""
         self.ledger.write(self.state.epoch)
         self.kv.put(keys.STATE, STATE.encode(self.state, self.state.epoch))
 
@@ -144,7 +144,7 @@ class Draft:
         self._changes[key] = None
 
     def repack(self, key: bytes, value: bytes) -> None:
-        """Put what means the same as before: snapshots show it too, nothing is kept."""
+        """Rewrite a record with equivalent content, without saving a version for snapshots."""
         self._changes[key] = value
         self._repacked.add(key)
 
@@ -179,22 +179,22 @@ class Draft:
     # --- inodes
 
     def is_local(self, ino: int) -> bool:
-        """Tell whether the inode lives in this shard."""
+        """Return whether an inode belongs to this shard."""
         return ino >> SERIAL_BITS == self._home
 
     def find(self, ino: int) -> Inode | None:
-        """Give an inode or None."""
+        """Return an inode, or None if it does not exist."""
         if ino in self._inodes:
             return self._inodes[ino]
-        if ino in self._known:
-            return self._known[ino]
+        if ino in self._decoded:
+            return self._decoded[ino]
         value = self.kv.get(keys.inode(ino))
         inode = None if value is None else INODE.decode(value)
-        self._known[ino] = inode
+        self._decoded[ino] = inode
         return inode
 
     def inode(self, ino: int) -> Inode:
-        """Give an inode. Raises ENOENT, and EXDEV when it lives in another shard."""
+        """Return an inode. Raises ENOENT, or EXDEV if it belongs to another shard."""
         inode = self.find(ino)
         if inode is None:
             if not self.is_local(ino):
@@ -203,7 +203,7 @@ class Draft:
         return inode
 
     def set_inode(self, ino: int, inode: Inode) -> Attr:
-        """Replace an inode and show it."""
+        """Store an inode and return its attributes."""
         self._inodes[ino] = inode
         return inode.attr(ino)
 
@@ -212,12 +212,12 @@ class Draft:
         self._inodes[ino] = None
 
     def new_ino(self) -> int:
-        """Give an inode number, never given before."""
+        """Allocate a new inode number."""
         self.state.serial += 1
         return make_ino(SiteId(self._site), ShardId(self.shard), self.state.serial)
 
     def take_ino(self, ino: int) -> int:
-        """Take a number that was reserved. Raises EINVAL when it was not, or is taken."""
+        """Claim a reserved inode number. Raises EINVAL if it is not reserved or is in use."""
         if (
             not self.is_local(ino)
             or not 0 < serial_of(Ino(ino)) <= self.state.serial
@@ -227,16 +227,16 @@ class Draft:
         return ino
 
     def reserve_inos(self, count: int) -> int:
-        """Give the first of `count` numbers that no inode will get unless asked for by number."""
+        """Reserve `count` consecutive inode numbers and return the first."""
         self.state.serial += count
         return make_ino(SiteId(self._site), ShardId(self.shard), self.state.serial - count + 1)
 
     def set_orphan(self, ino: int) -> None:
-        """List an inode for reclaiming."""
+        """Add an inode to the orphan list for reclamation."""
         self.put(keys.orphan(ino), PRESENT.encode(Present(self.now), self.state.epoch))
 
     def stamp(self, time_ns: int) -> int:
-        """Give the time an operation happens at: what its client showed already, else now."""
+        """Return the operation's timestamp: the client's if it set one, otherwise now."""
         if not 0 <= time_ns <= TIME_MAX:
             raise FsError(errno.EINVAL, f"{time_ns} ns is no time")
         return time_ns or self.now
@@ -244,21 +244,21 @@ class Draft:
     # --- quotas
 
     def before(self, ino: int) -> Inode | None:
-        """Give an inode as it was before the operation."""
-        if ino in self._known:
-            return self._known[ino]
+        """Return an inode as it was before the operation."""
+        if ino in self._decoded:
+            return self._decoded[ino]
         value = self.kv.get(keys.inode(ino))
         return None if value is None else INODE.decode(value)
 
     # --- references
 
     def refer(self, segment: bytes, ino: int, bucket: int, difference: int) -> None:
-        """Count extents that refer to a segment, more or fewer."""
+        """Adjust the count of extents that refer to a segment."""
         key = (segment, ino, bucket)
         self._references[key] = self._references.get(key, 0) + difference
 
     def refer_page(self, key: bytes, page: bytes, difference: int) -> None:
-        """Count the segments that a stored page refers to; the key may be a live or a kept one."""
+        """Adjust the segment reference counts for a live or snapshot extent page."""
         ino, offset = keys.page_position(key)
         kept = keys.KEPT if key.startswith(keys.KEPT_PAGES) else 0
         decoded = PAGE.decode(page)
@@ -269,12 +269,12 @@ class Draft:
             offset += tile.length
 
     def mark(self, inline_id: int, ino: int, difference: int) -> None:
-        """Count extents that refer to an inline chunk, more or fewer."""
+        """Adjust the count of live extents that refer to an inline chunk."""
         key = (inline_id, ino)
         self._marks[key] = self._marks.get(key, 0) + difference
 
     def keep_inline(self, inline_id: int, ino: int, difference: int) -> None:
-        """Count tiles of kept pages that refer to an inline chunk, more or fewer."""
+        """Adjust the count of snapshot extents that refer to an inline chunk."""
         key = (inline_id, ino)
         self._kept[key] = self._kept.get(key, 0) + difference
 
@@ -369,5 +369,5 @@ class Draft:
 
 
 def cross_shard(ino: int) -> FsError:
-    """Make the error that asks for a cross-shard transaction."""
+    """Return the EXDEV error that requests a cross-shard transaction."""
     return FsError(errno.EXDEV, f"inode {ino} lives in another shard", cross=True)

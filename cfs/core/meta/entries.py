@@ -1,7 +1,7 @@
-"""The entries of directories: names in slots under the hash of the name.
+"""Directory entries, stored in slots under the hash of their name.
 
-A name keeps its slot as long as it exists, so its cookie is stable; a new name takes the lowest
-free slot of its hash. Counting entries and links is the caller's: here are only the names.
+An entry keeps its slot for as long as it exists, so its readdir cookie is stable. A new entry takes
+the lowest free slot of its hash. The caller maintains entry and link counts.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from cfs.core.meta.records import ENTRIES, Entries, Slot
 
 NAME_BYTES_MAX = 255
 SNAPSHOTS = b".snapshots"
-"""In every directory, though none holds it: what snapshots show of the directory."""
+"""The name of the virtual subdirectory that shows a directory's snapshots."""
 DOTS = frozenset({b".", b".."})
 RESERVED = DOTS | {SNAPSHOTS}
 
 
 def check_name(name: bytes) -> None:
-    """Refuse what cannot name a new entry. Raises ENAMETOOLONG, EINVAL, EEXIST (`RESERVED`)."""
+    """Validate the name of a new entry. Raises ENAMETOOLONG, EINVAL, EEXIST (`RESERVED`)."""
     if len(name) > NAME_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, f"name has {len(name)} bytes, at most {NAME_BYTES_MAX}")
     if not name or b"/" in name or b"\0" in name:
@@ -32,7 +32,7 @@ def check_name(name: bytes) -> None:
 
 
 def find(kv: Reader, parent: int, name: bytes) -> Slot | None:
-    """Find a name."""
+    """Return a directory entry, or None if it does not exist."""
     value = kv.get(keys.entries(parent, keys.name_hash(name)))
     if value is None:
         return None
@@ -43,7 +43,7 @@ def find(kv: Reader, parent: int, name: bytes) -> Slot | None:
 
 
 def require(kv: Reader, parent: int, name: bytes) -> Slot:
-    """Find a name. Raises ENOENT, ENAMETOOLONG."""
+    """Return a directory entry. Raises ENOENT, ENAMETOOLONG."""
     if len(name) > NAME_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, f"name has {len(name)} bytes, at most {NAME_BYTES_MAX}")
     slot = find(kv, parent, name)
@@ -53,7 +53,7 @@ def require(kv: Reader, parent: int, name: bytes) -> Slot:
 
 
 def set_entry(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> None:
-    """Let a name be this inode: in the slot it has, else in the lowest free one.
+    """Create or replace a directory entry; a new one takes the lowest free slot.
 
     Raises ENOSPC when sixteen other names have the same 58-bit hash.
     """
@@ -74,7 +74,7 @@ def set_entry(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> No
 
 
 def remove_entry(draft: Draft, parent: int, name: bytes) -> None:
-    """Remove a name that is there."""
+    """Remove an existing directory entry."""
     key = keys.entries(parent, keys.name_hash(name))
     value = draft.get(key)
     assert value is not None

@@ -1,6 +1,6 @@
-"""What operations are about to add to quotas, by kind of operation; `needs` sums it up.
+"""Estimates of the quota that each type of operation will use; `needs` sums them.
 
-An estimate from the state before: what decides is the count when an operation is applied (`quota`).
+Estimates use the state before the operation. Enforcement uses exact counts (`quota`).
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from cfs.core.meta.commands import MakeInode
 from cfs.core.meta.records import INODE, Inode
 
 Sums = dict[Domain, tuple[int, int]]
-"""Bytes and inodes by domain."""
+"""Bytes and inodes by quota domain."""
 
 
 def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
-    """Add an inode, and the target of a link."""
+    """Add a new inode, and a symlink's target length, to the quota estimate."""
     parent = _inode(kv, op.parent)
     if parent is not None:
         gid = parent.gid if parent.mode & stat.S_ISGID else op.gid
@@ -28,37 +28,37 @@ def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
 
 
 def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:
-    """Add a directory that root owns."""
+    """Add a new annex directory, owned by root, to the quota estimate."""
     parent = _inode(kv, op.parent)
     if parent is not None:
         _add(sums, _owned(parent.project, 0, 0), 0, 1)
 
 
 def of_step(step: MakeInode, sums: Sums) -> None:
-    """Add a directory that a transaction makes."""
+    """Add a directory created by a transaction to the quota estimate."""
     _add(sums, _owned(step.project, step.uid, step.gid), 0, 1)
 
 
 def of_charge(kv: Reader, op: Charge, sums: Sums) -> None:
-    """Add what a file is to grow into."""
+    """Add a file's requested reservation to the quota estimate."""
     _grow(kv, op.ino, op.size, sums)
 
 
 def of_commit(kv: Reader, op: Commit, sums: Sums) -> None:
-    """Add what a file grows by."""
+    """Add a file's growth from a commit to the quota estimate."""
     end = op.extents[-1].offset + op.extents[-1].length if op.extents else 0
     _grow(kv, op.ino, max(end, op.size or 0), sums)
 
 
 def of_copy(kv: Reader, op: CopyRange, sums: Sums) -> None:
-    """Add what a file grows by."""
+    """Add a file's growth from a range copy to the quota estimate."""
     source = _inode(kv, op.source)
     length = min(op.length, source.size - op.start) if source is not None else 0
     _grow(kv, op.ino, op.to + length, sums)
 
 
 def of_attributes(kv: Reader, op: SetAttr, sums: Sums) -> None:
-    """Add what a file grows by, and all of it to a new owner."""
+    """Add a file's growth, and its whole size for a new owner, to the quota estimate."""
     if op.size is not None:
         _grow(kv, op.ino, op.size, sums)
     inode = _inode(kv, op.ino)
@@ -72,7 +72,7 @@ def of_attributes(kv: Reader, op: SetAttr, sums: Sums) -> None:
 
 
 def of_link(kv: Reader, op: Link, sums: Sums) -> None:
-    """Add a file that comes back from the trash."""
+    """Add a file restored from the trash to the quota estimate."""
     inode, above = _inode(kv, op.ino), _inode(kv, op.parent)
     if inode is not None and above is not None and inode.trashed:
         _add(sums, _owned(above.project, inode.uid, inode.gid), inode.size, 1)
@@ -89,8 +89,8 @@ def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
     return (Domain(TREE, project), *owners) if project else owners
 
 
-def _add(sums: Sums, of: tuple[Domain, ...], count: int, inodes: int) -> None:
-    for domain in of:
+def _add(sums: Sums, domains: tuple[Domain, ...], count: int, inodes: int) -> None:
+    for domain in domains:
         before = sums.get(domain, (0, 0))
         sums[domain] = before[0] + count, before[1] + inodes
 

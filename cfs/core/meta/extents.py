@@ -1,7 +1,7 @@
-"""The overlay algebra of a file: pure functions on ordered lists of extents that tile a range.
+"""Pure functions that slice, overlay and resize sorted lists of extents.
 
 A list of *tiles* is ordered, without gap or overlap; holes are tiles. Slicing a chunk moves its
-`skip`, never its identity, so every piece still names the sealed bytes it comes from. Adjacent
+`skip`, never its identity, so every piece still names the chunk it comes from. Adjacent
 holes are merged; nothing else is.
 """
 
@@ -15,12 +15,12 @@ _HOLE = ExtentKind.HOLE
 
 
 def hole(offset: int, length: int) -> Extent:
-    """Make a hole."""
+    """Return an extent that represents a hole."""
     return Extent(offset=offset, length=length)
 
 
 def end_of(tiles: Sequence[Extent], default: int = 0) -> int:
-    """Give the offset after the last tile."""
+    """Return the file offset after the last extent."""
     return tiles[-1].offset + tiles[-1].length if tiles else default
 
 
@@ -48,7 +48,7 @@ def cut(extent: Extent, start: int, stop: int) -> Extent:
 
 
 def overlay(tiles: Sequence[Extent], new: Iterable[Extent], origin: int = 0) -> list[Extent]:
-    """Lay `new` (ordered, disjoint) over `tiles`; what growth leaves uncovered becomes holes.
+    """Overlay sorted, disjoint `new` extents on `tiles`; gaps from growth become holes.
 
     `origin` is where the tiles start when there are none.
     """
@@ -83,7 +83,7 @@ def overlay(tiles: Sequence[Extent], new: Iterable[Extent], origin: int = 0) -> 
 
 
 def truncate(tiles: Sequence[Extent], size: int) -> list[Extent]:
-    """Drop everything from `size` on."""
+    """Truncate an extent list at offset `size`."""
     out: list[Extent] = []
     for tile in tiles:
         if tile.offset >= size:
@@ -94,7 +94,7 @@ def truncate(tiles: Sequence[Extent], size: int) -> list[Extent]:
 
 
 def extend(tiles: Sequence[Extent], size: int, origin: int = 0) -> list[Extent]:
-    """Reach `size` with a hole."""
+    """Extend an extent list to `size` with a hole."""
     out = list(tiles)
     end = end_of(out, origin)
     if end < size:

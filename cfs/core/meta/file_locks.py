@@ -1,10 +1,10 @@
-"""Locks that programs put on files: flock and POSIX byte ranges, released with the session.
+"""Advisory file locks (flock and POSIX byte ranges), released with their session.
 
-One record holds what one owner has locked of one file: ranges in order, disjoint, those that touch
-and are of one kind joined. A lock is taken whole or refused; waiting is the leader's business
-(`cfs.fs.meta.leases.lock_queue`). Flock and POSIX locks do not see each other. While a session
-holds WRITE on a regular file nobody else can lock it: its client may have granted locks not on
-record here.
+One record holds one owner's locks on one file as sorted, disjoint ranges; adjacent ranges of the
+same type are merged. A lock is granted in full or refused, and the leader handles waiting
+(`cfs.fs.meta.leases.lock_queue`). Flock and POSIX locks do not conflict. While a session holds
+WRITE on a regular file, no other session can lock it, because its client may have granted locks
+that are not recorded here.
 """
 
 from __future__ import annotations
@@ -22,14 +22,17 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import PRESENT, RANGES, Present, Range, Ranges
 
 RANGES_MAX = 1024
-"""Ranges an owner may have locked of one file: a record of 30 KiB."""
+"""The most ranges that one owner may lock in one file, which is a 30 KiB record."""
 FILE_RANGES_MAX = 8192
-"""With so many ranges locked of one file no other owner gets any: a conflict check reads them."""
+"""The number of locked ranges in a file at which new owners are refused, to limit scans."""
 _READ, _WRITE, _NONE = int(LockKind.READ), int(LockKind.WRITE), int(LockKind.NONE)
 
 
 def apply(draft: Draft, session: int, op: Lock) -> tuple[Attr, ...]:
-    """Apply `Lock`. Raises EAGAIN (held, or kept, by another), EINVAL, ENOENT, ENOLCK."""
+    """Set or clear a file lock.
+
+    Raises EAGAIN (a conflicting lock or lease), EINVAL, ENOENT, ENOLCK.
+    """
     _check(op)
     key = keys.file_lock(op.ino, session, op.owner, flock=op.flock)
     value = draft.get(key)
@@ -89,7 +92,7 @@ def in_the_way(
 
 
 def overlaps(held: LockHolder | Range, start: int, end: int, kind: int) -> bool:
-    """Tell whether a range of a kind conflicts with a lock of another owner."""
+    """Return whether a requested range and lock type conflict with another owner's lock."""
     if held.start > end or start > held.end:
         return False
     return _WRITE in (held.kind, kind)
@@ -98,7 +101,7 @@ def overlaps(held: LockHolder | Range, start: int, end: int, kind: int) -> bool:
 def set_range(
     ranges: Sequence[Range], start: int, end: int, kind: int, pid: int
 ) -> tuple[Range, ...]:
-    """Make `[start, end]` of kind (NONE: free): what is there is cut, what touches is joined."""
+    """Set `[start, end]` to a lock type (NONE unlocks), splitting and merging ranges."""
     below: list[Range] = []
     above: list[Range] = []
     for r in ranges:
@@ -128,7 +131,7 @@ def drop_session(draft: Draft, session: int) -> None:
 
 
 def drop_inode(draft: Draft, ino: int) -> None:
-    """Release every lock on an inode that goes."""
+    """Release every lock on an inode that is being deleted."""
     if not draft.state.file_locks:
         return
     for flock in (False, True):
@@ -141,7 +144,7 @@ def drop_inode(draft: Draft, ino: int) -> None:
 
 
 def conflict(ino: int, holder: LockHolder) -> FsError:
-    """Make EAGAIN that names who holds the lock."""
+    """Return an EAGAIN error that identifies the holder of the conflicting lock."""
     return FsError(
         errno.EAGAIN,
         f"process {holder.pid} of session {holder.session} has locked inode {ino}",

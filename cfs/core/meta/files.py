@@ -1,6 +1,6 @@
 """Data of files: committing extents, truncating, extending.
 
-A commit replaces ranges of the file by chunks of segments, sealed bytes that travel with it, or
+A commit replaces ranges of the file by chunks of segments, encrypted inline data, or
 holes; what growth leaves between is a hole. Segments that are condemned or deleted are refused.
 The cost of a commit is that of the pages it touches; that of a truncation, of the pages it drops.
 """
@@ -23,9 +23,9 @@ from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
 SIZE_MAX = 16 << 40
 """The largest file, as on ext4: EFBIG beyond. The formats would hold 8 EiB."""
 INLINE_BYTES_MAX = 128 << 10
-"""Twice the longest run of bytes anyone would keep inline, sealed."""
+"""The largest encrypted inline chunk accepted: twice the most that a client inlines."""
 _GROUP_GAP_BYTES = 4 << 20
-"""Extents farther apart load their pages apart: what lies between is left alone."""
+"""The gap above which extents load their pages separately, skipping the pages between."""
 _HOLE, _CHUNK, _INLINE = ExtentKind.HOLE, ExtentKind.CHUNK, ExtentKind.INLINE
 _U32_MAX = (1 << 32) - 1
 
@@ -44,7 +44,7 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     collection.check_usable(draft, op.extents)
     inode = trimming.make_room(draft, op.ino, inode, size)
     new = op.extents if inode.protection is None else _appended(op.extents, inode.size)
-    tiles = [_settle(draft, op.ino, extent) for extent in new]
+    tiles = [_to_stored(draft, op.ino, extent) for extent in new]
     return (lay(draft, op.ino, inode, tiles, size, op.mtime_ns, op.ctime_ns),)
 
 
@@ -52,7 +52,7 @@ def lay(
     draft: Draft, ino: int, inode: Inode, tiles: list[Extent], size: int, mtime_ns: int | None,
     ctime_ns: int | None = None,
 ) -> Attr:  # fmt: skip
-    """Lay settled tiles over a file that becomes `size` long, as a write at `mtime_ns` does."""
+    """Write prepared extents into a file and update its size, timestamps and versions."""
     end = extents.end_of(tiles)
     difference = 0
     empty = not inode.size and not inode.doomed
@@ -70,7 +70,7 @@ def lay(
         size=size,
         allocated=inode.allocated + difference,
         mtime_ns=written_ns,
-        # of the write, as its writer saw it, not of now
+        # the client's time of the write, not the commit time
         ctime_ns=max(inode.ctime_ns, written_ns if ctime_ns is None else ctime_ns),
         version=inode.version + 1,
         data_version=inode.data_version + changed,
@@ -80,7 +80,7 @@ def lay(
 
 
 def resize(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Cut or extend a file to `size`; what is left of a long one is trimmed later."""
+    """Truncate or extend a file; a large file's excess pages are trimmed later."""
     if size > inode.size:
         inode = trimming.make_room(draft, ino, inode, size)
         difference = _extend(draft, ino, inode.size, size)
@@ -93,7 +93,7 @@ def resize(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
 
 
 def regular(draft: Draft, ino: int) -> Inode:
-    """Give a file. Raises ENOENT, EISDIR, EINVAL."""
+    """Return the inode of a regular file. Raises ENOENT, EISDIR, EINVAL."""
     inode = draft.inode(ino)
     if stat.S_ISREG(inode.mode):
         return inode
@@ -109,7 +109,7 @@ def _drop(draft: Draft, ino: int, end: int, size: int) -> int:
 
 
 def _cut_page(draft: Draft, ino: int, size: int) -> int:
-    """Make the page that reaches over `size` end there."""
+    """Truncate the extent page that spans offset `size`."""
     if not size:
         return 0
     window = pages.load(draft, ino, size - 1, size)
@@ -124,7 +124,7 @@ def _extend(draft: Draft, ino: int, end: int, size: int) -> int:
 
 
 def _check(new: tuple[Extent, ...]) -> int:
-    """Refuse extents no correct client sends, and give where they end."""
+    """Validate a commit's extents and return their end offset. Raises EINVAL."""
     reached = 0
     for extent in new:
         if extent.offset < reached or extent.length <= 0:
@@ -169,8 +169,8 @@ def _appended(new: tuple[Extent, ...], size: int) -> tuple[Extent, ...]:
     )
 
 
-def _settle(draft: Draft, ino: int, extent: Extent) -> Extent:
-    """Give the tile an extent becomes; sealed bytes get a record of their own."""
+def _to_stored(draft: Draft, ino: int, extent: Extent) -> Extent:
+    """Convert an extent to its stored form, moving inline data to a separate record."""
     if extent.kind is _CHUNK:
         if extent.inline or extent.inline_id:
             return replace(extent, inline=b"", inline_id=0)
@@ -194,7 +194,7 @@ def _settle(draft: Draft, ino: int, extent: Extent) -> Extent:
 
 
 def keep_inline(draft: Draft, ino: int, inline: Inline, offset: int, length: int) -> int:
-    """Store sealed bytes that tiles within a range of the file will refer to; give their number."""
+    """Store an encrypted inline chunk for a range of a file and return its id."""
     inline_id = draft.tick()
     since = draft.state.epoch
     draft.put(keys.inline(ino, inline_id), INLINE.encode(inline, since))

@@ -1,7 +1,8 @@
-"""The past of a shard: its records as a snapshot shows them.
+"""A read-only view of a shard's records as of a snapshot.
 
-`Past` is a `Reader`, so whatever reads the present reads it too (`read`, `pages`, `entries`). What
-no snapshot shows (sessions, leases, references) is seen as it is now; nobody asks a past for it.
+`Past` is a `Reader`, so `read`, `pages` and `entries` work on it too. Unversioned records
+(sessions, leases, references) appear with their current values; callers never read them from a
+snapshot.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cfs.core.meta.records import STATE, since_of
 
 
 class Past:
-    """The records of one snapshot. It must exist as long as this is read: see `past`."""
+    """A `Reader` over one snapshot, which must exist for as long as it is being read."""
 
     def __init__(self, kv: Reader, epoch: int) -> None:
         self._kv = kv
@@ -31,8 +32,8 @@ class Past:
         if value is not None and since_of(value) < self._epoch:
             return value
         start, end = keys.version(key, self._epoch), keys.version(key, versions.EPOCH_MAX)
-        for found, kept in self._kv.scan(start, end):
-            if len(found) == len(end):
+        for version_key, kept in self._kv.scan(start, end):
+            if len(version_key) == len(end):
                 return kept if since_of(kept) < self._epoch else None
         return None
 
@@ -57,22 +58,22 @@ class Past:
             other = next(kept, None)
 
     def _kept(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield, for each key, the version that ended first of those after the snapshot."""
-        held: tuple[bytes, bytes] | None = None
-        for found, value in self._kv.scan(b"h" + start, b"h" + end, reverse=reverse):
-            key, until = keys.of_version(found)
-            if held is not None and held[0] != key:
-                if since_of(held[1]) < self._epoch:
-                    yield held
-                held = None
-            if until >= self._epoch and (reverse or held is None):
-                held = key, value
-        if held is not None and since_of(held[1]) < self._epoch:
-            yield held
+        """Yield each key's saved version that was current when the snapshot was taken."""
+        candidate: tuple[bytes, bytes] | None = None
+        for version_key, value in self._kv.scan(b"h" + start, b"h" + end, reverse=reverse):
+            key, until = keys.of_version(version_key)
+            if candidate is not None and candidate[0] != key:
+                if since_of(candidate[1]) < self._epoch:
+                    yield candidate
+                candidate = None
+            if until >= self._epoch and (reverse or candidate is None):
+                candidate = key, value
+        if candidate is not None and since_of(candidate[1]) < self._epoch:
+            yield candidate
 
 
 def past(kv: Reader, epoch: int) -> Reader:
-    """Give a snapshot's records. Raises ESTALE when it is not here (any more)."""
+    """Return a reader for a snapshot. Raises ESTALE if the snapshot does not exist."""
     if is_local(epoch):
         return local_snapshots.View(kv, epoch)
     value = kv.get(keys.STATE)

@@ -1,4 +1,4 @@
-"""What a shard remembers of cross-shard transactions: its part, and a coordinator's decision.
+"""Stored state of cross-shard transactions: shard intents and coordinator decisions.
 
     t txid   Intent    PREPARED: locked, in doubt; COMMITTED, ABORTED: kept until forgotten, so
                        that a late repeat of any message finds the outcome
@@ -20,7 +20,7 @@ from cfs.core.meta.records import Codec
 
 
 class Phase(enum.IntEnum):
-    """Where a part stands."""
+    """The state of one shard's part of a transaction."""
 
     PREPARED = 0
     COMMITTED = 1
@@ -35,9 +35,9 @@ class Intent(msgspec.Struct, frozen=True, array_like=True):
     session: int
     steps: tuple[Step, ...]
     inos: tuple[int, ...]
-    """For each step the inode it makes, else 0."""
+    """The inode that each step creates, or 0."""
     hlc: int
-    """When it came to this phase; while PREPARED also the token of the preparation."""
+    """The time of the last phase change; while PREPARED, also the preparation's token."""
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
@@ -55,12 +55,12 @@ DECISION = Codec(Decision)
 
 
 def intent(kv: Reader, txid: bytes) -> Intent | None:
-    """Give this shard's part."""
+    """Return this shard's part of a transaction, or None."""
     value = kv.get(keys.intent(txid))
     return None if value is None else INTENT.decode(value)
 
 
 def decision(kv: Reader, txid: bytes) -> Decision | None:
-    """Give the outcome decided here."""
+    """Return the outcome of a transaction decided in this shard, or None."""
     value = kv.get(keys.decision(txid))
     return None if value is None else DECISION.decode(value)

@@ -1,4 +1,4 @@
-"""Journals of small fsyncs: which are open, which records can be taken, and replaying them.
+"""Validation and replay of the journals that hold small fsyncs.
 
 A journal is *open* while its session holds WRITE on the file and the file's data is of the version
 that it builds on. The client's commit ends it, and so does a replay: each makes the next version.
@@ -22,11 +22,11 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.results import Done
 
 REPLAY_BYTES_MAX = 2 << 20
-"""Of one journal: four times what a client puts into one, and well within an entry of the log."""
+"""The most bytes replayed per journal: four times a client's limit; fits one log entry."""
 
 
 def is_open(kv: Reader, journal: JournalId) -> bool:
-    """Tell whether the records of a journal count."""
+    """Return whether a journal is still open, so that its records are valid."""
     if read.write_lease(kv, journal.ino) != journal.session or mirror.follows(kv):
         return False
     session, inode = read.session(kv, journal.session), read.inode(kv, journal.ino)
@@ -36,24 +36,24 @@ def is_open(kv: Reader, journal: JournalId) -> bool:
 
 
 def check(record: JournalRecord) -> None:
-    """Raise Malformed for a record that no correct client sends."""
+    """Raise Malformed for an invalid journal record."""
     commit = record.commit
     if not 0 < commit.ino == record.journal.ino or not 0 <= record.number < RECORDS_MAX:
-        raise Malformed(f"record {record.number} of inode {commit.ino} is not of its journal")
+        raise Malformed(f"record {record.number} of inode {commit.ino} does not match its journal")
     if len(commit.extents) > EXTENTS_MAX:
-        raise Malformed(f"a record of a journal has {EXTENTS_MAX} extents at most")
+        raise Malformed(f"a journal record may have at most {EXTENTS_MAX} extents")
     if any(extent.kind is ExtentKind.CHUNK for extent in commit.extents):
-        raise Malformed("a record of a journal carries its bytes, and refers to no segment")
+        raise Malformed("a journal record must carry its data inline and not refer to a segment")
 
 
 def is_replayable(kv: Reader, record: JournalRecord) -> bool:
-    """Tell whether a replay would take a record: none of what refuses a commit is in its way."""
+    """Return whether a journal record's commit would succeed if it were replayed now."""
     inode = read.inode(kv, record.journal.ino)
     if inode is None or inode.doomed:  # it may not grow before it is trimmed
         return False
     totals = read.totals(kv)
-    sealed = (extent for extent in record.commit.extents if extent.kind is ExtentKind.INLINE)
-    if any(extent.key_version < totals.key_floor for extent in sealed):
+    inline = (extent for extent in record.commit.extents if extent.kind is ExtentKind.INLINE)
+    if any(extent.key_version < totals.key_floor for extent in inline):
         return False
     if totals.limits and needs.lacking(kv, (record.commit,)):
         return False
@@ -63,7 +63,7 @@ def is_replayable(kv: Reader, record: JournalRecord) -> bool:
 def replays(kv: Reader, records: Iterable[JournalRecord]) -> list[Replay]:
     """Return a command for each open journal: its records in order, up to the first gap.
 
-    What lies behind a gap was never durable.
+    Records after a gap were never durable.
     """
     journals: dict[JournalId, dict[int, Commit]] = {}
     for record in records:
@@ -76,7 +76,7 @@ def replays(kv: Reader, records: Iterable[JournalRecord]) -> list[Replay]:
 
 
 def replay(draft: Draft, command: Replay) -> Done:
-    """Apply `Replay`. A commit that fails ends it: the leader would not have taken that one."""
+    """Replay a journal up to its first failing commit, which no leader would have accepted."""
     journal = command.journal
     if not is_open(draft, journal):
         return Done()

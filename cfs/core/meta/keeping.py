@@ -1,4 +1,4 @@
-"""Commands about what is kept: snapshots (`versions`) and the trash; `commands` gives them on."""
+"""Shard commands for snapshots and the trash; re-exported by `commands`."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from cfs.core.levels import SITE_CONTROLS
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
-    """Let what is current now be the snapshot `epoch`. Refused when a later epoch was seen."""
+    """Take the snapshot `epoch` of the current state. Refused if the shard is past that epoch."""
 
     epoch: int
 
 
 class DropSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unsnapshot"):
-    """Delete a snapshot; one not taken here is refused for ever."""
+    """Delete a snapshot or, if it was not taken here, prevent it from ever being taken."""
 
     epoch: int
 
@@ -51,13 +51,13 @@ class PurgeRetired(msgspec.Struct, frozen=True, array_like=True, kw_only=True, t
 
 
 class SetTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trash"):
-    """Say how long what loses its last name stays in the trash, seconds; 0: not at all."""
+    """Set the trash retention time in seconds; 0 disables the trash."""
 
     keep_s: int
 
 
 class EmptyTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="empty_trash"):
-    """Take inodes out of the trash for good: these, and some of before a stamp (0: none)."""
+    """Purge `inos` from the trash, and a batch of inodes deleted before `before_ns` if set."""
 
     before_ns: int = 0
     inos: tuple[int, ...] = ()

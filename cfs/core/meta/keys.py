@@ -3,16 +3,16 @@
     i ino8                          inode
     d parent8 hash8                 directory entries whose names share hash58
     e ino8 offset8                  page of extents that starts at this file offset
-    b ino8 inline8                  sealed bytes kept in the shard
+    b ino8 inline8                  encrypted inline chunk
     n inline8 ino8                  mark of an inline chunk; `inline` is the stamp of its commit
     r segment16 ino8 bucket5        count of extents with `offset >> 26 == bucket` in the segment
     z segment16                     segment without any reference here: the collector's input
     x ino8 name                     extended attribute
     s session8                      session
     a session8 seq8                 answer to a session's operation
-    w ino8                          who holds the WRITE lease
+    w ino8                          holder of the WRITE lease
     W session8 ino8                 the same, by session
-    k ino8 flavour1 session8 owner8 what one owner has locked of a file
+    k ino8 flavour1 session8 owner8 one owner's locks on a file
     K session8 ino8 flavour1 owner8 the same, by session
     o ino8                          orphan: nlink 0, to be reclaimed
     u ino8                          file with doomed pages
@@ -24,18 +24,18 @@
     l R                             the cluster's directory rename lock (shard 0)
     c segment16                     condemned segment
     D session8 first8               deleted segments `first..last` of a session
-    h key until4, H until4 key      what a key was before; see `versions`
+    h key until4, H until4 key      saved version of a record; see `versions`
     N inline8 ino8                  how many tiles of kept pages refer to an inline chunk
-    y stamp8 ino8                   what lies in the trash, oldest first; see `trash`
-    q kind1 id8                     what a tree, user or group uses; see `quota`
+    y stamp8 ino8                   trash entries, oldest first; see `trash`
+    q kind1 id8                     usage of a tree, user or group; see `quota`
     g epoch4                        deleted snapshot whose versions are still to be trimmed
-    v key until4, j until4 key      what a key was in local snapshots; see `local_snapshots`
+    v key until4, j until4 key      saved version for local snapshots; see `local_snapshots`
     M                               the list of local snapshots
     m                               the shard's own state
-    S key                           what another site sent and is not shown yet; see `mirror`
-    F                               the shard follows another site's
-    V                               some of what was sent is shown, not all
-    P                               the pass that sends it; see `mirror`
+    S key                           staged record from the primary site; see `mirror`
+    F                               the shard is a secondary
+    V                               the staged records are partly applied
+    P                               the current replication pass; see `mirror`
 
 The bucket has five bytes because file offsets reach 2^63. A name's hash is the first 58 bits of
 BLAKE2b-64; its cookie is `(hash58 << 4 | slot) + 3`: above the reserved 0 (start), 1 (`.`) and
@@ -61,7 +61,7 @@ from hashlib import blake2b
 BUCKET_SHIFT = 26
 BUCKET_BYTES = 5
 KEPT = 1 << 39
-"""Set in the bucket of references by pages that only snapshots show."""
+"""The bucket flag for references from extent pages that only snapshots use."""
 SLOTS_MAX = 16
 COOKIE_FIRST = 3
 OFFSET_MAX = (1 << 63) - 1
@@ -78,12 +78,12 @@ KEPT_PAGES = (b"he", b"ve")
 
 
 def u64(number: int) -> bytes:
-    """Encode a field."""
+    """Encode a key field as 8 big-endian bytes."""
     return number.to_bytes(8, "big")
 
 
 def number_at(key: bytes, at: int) -> int:
-    """Decode the field at byte `at`."""
+    """Decode the 8-byte field at offset `at` of a key."""
     return int.from_bytes(key[at : at + 8], "big")
 
 
@@ -93,12 +93,12 @@ def inode(ino: int) -> bytes:
 
 
 def name_hash(name: bytes) -> int:
-    """Give the 58 bits that order a directory."""
+    """Return the 58-bit hash of a file name, which orders directory entries."""
     return int.from_bytes(blake2b(name, digest_size=8).digest(), "big") >> 6
 
 
 def entries(parent: int, hash58: int) -> bytes:
-    """Key of the entries of one hash."""
+    """Key of the directory entries that share one name hash."""
     return b"d" + parent.to_bytes(8, "big") + hash58.to_bytes(8, "big")
 
 
@@ -108,7 +108,7 @@ def entries_range(parent: int, hash58: int = 0) -> tuple[bytes, bytes]:
 
 
 def cookie(hash58: int, slot: int) -> int:
-    """Give where a listing continues after this entry."""
+    """Return the readdir cookie at which a listing continues after an entry."""
     return (hash58 << 4 | slot) + COOKIE_FIRST
 
 
@@ -118,12 +118,12 @@ def page(ino: int, offset: int) -> bytes:
 
 
 def inline(ino: int, inline_id: int) -> bytes:
-    """Key of sealed bytes."""
+    """Key of an encrypted inline chunk."""
     return b"b" + ino.to_bytes(8, "big") + inline_id.to_bytes(8, "big")
 
 
 def mark(inline_id: int, ino: int) -> bytes:
-    """Key of an inline chunk's mark."""
+    """Key of an inline chunk's reference count (its "mark")."""
     return b"n" + inline_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
@@ -159,7 +159,7 @@ def session(session_id: int) -> bytes:
 
 
 def answer(session_id: int, seq: int) -> bytes:
-    """Key of an answer."""
+    """Key of the stored reply to a session's operation."""
     return b"a" + session_id.to_bytes(8, "big") + seq.to_bytes(8, "big")
 
 
@@ -199,7 +199,7 @@ def orphan(ino: int) -> bytes:
 
 
 def doomed(ino: int) -> bytes:
-    """Key of a file with doomed pages."""
+    """Key that lists a truncated file whose excess pages await trimming."""
     return b"u" + ino.to_bytes(8, "big")
 
 
@@ -214,7 +214,7 @@ def decision(txid: bytes) -> bytes:
 
 
 def name_lock(parent: int, name: bytes) -> bytes:
-    """Key of the lock of a name."""
+    """Key of a transaction's lock on a directory entry."""
     return b"ln" + parent.to_bytes(8, "big") + name
 
 
@@ -239,27 +239,27 @@ def deleted(session_id: int, first: int) -> bytes:
 
 
 def version(key: bytes, until: int) -> bytes:
-    """Key of what `key` was until an epoch."""
+    """Key of the saved version of a record that was current until epoch `until`."""
     return b"h" + key + until.to_bytes(4, "big")
 
 
-def of_version(found: bytes) -> tuple[bytes, int]:
-    """Give what `version` was made of."""
-    return found[1:-4], int.from_bytes(found[-4:], "big")
+def of_version(version_key: bytes) -> tuple[bytes, int]:
+    """Split a version key into the original key and its `until` epoch."""
+    return version_key[1:-4], int.from_bytes(version_key[-4:], "big")
 
 
 def version_ended(until: int, key: bytes) -> bytes:
-    """Key of the same, by when it ended."""
+    """Key that indexes a saved version by the epoch at which it ended."""
     return b"H" + until.to_bytes(4, "big") + key
 
 
 def local_version(key: bytes, until: int) -> bytes:
-    """Key of what `key` was up to a local snapshot; `of_version` reads it."""
+    """Key of a record's saved version for local snapshots; `of_version` decodes it."""
     return b"v" + key + until.to_bytes(4, "big")
 
 
 def local_version_index(until: int, key: bytes) -> bytes:
-    """Key of the same, ordered by snapshot."""
+    """Key that indexes a saved version by local snapshot number."""
     return b"j" + until.to_bytes(4, "big") + key
 
 
@@ -269,23 +269,23 @@ def kept_page_ranges(ino: int, start: int, stop: int) -> list[tuple[bytes, bytes
 
 
 def page_position(key: bytes) -> tuple[int, int]:
-    """Give the inode and the file offset of a page, live or kept."""
+    """Return the inode number and file offset of a live or snapshot extent page."""
     at = 1 if key[:1] == b"e" else 2
     return number_at(key, at), number_at(key, at + 8)
 
 
 def trashed(stamp: int, ino: int) -> bytes:
-    """Key of what lies in the trash since a stamp of the shard's clock."""
+    """Key of a trash entry, ordered by deletion time."""
     return b"y" + stamp.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 
 def usage(kind: int, number: int) -> bytes:
-    """Key of what a tree, user or group uses."""
+    """Key of the quota usage of a tree, user or group."""
     return b"q" + kind.to_bytes(1, "big") + number.to_bytes(8, "big")
 
 
 def kept_inline(inline_id: int, ino: int) -> bytes:
-    """Key of how often kept pages refer to an inline chunk."""
+    """Key of the count of snapshot extents that refer to an inline chunk."""
     return b"N" + inline_id.to_bytes(8, "big") + ino.to_bytes(8, "big")
 
 

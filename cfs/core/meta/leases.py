@@ -1,4 +1,4 @@
-"""WRITE leases: who alone may change an inode. Replicated, dropped with the session.
+"""WRITE leases, which are exclusive, replicated, and dropped with their session.
 
 On a file: its data and attributes. On a directory it is a *delegation*: its attributes and entries.
 
@@ -19,33 +19,33 @@ from cfs.core.meta.records import HOLDER, PRESENT, Holder, Present
 
 
 def holder(kv: Reader, ino: int) -> int | None:
-    """Give the session that holds WRITE on an inode."""
+    """Return the session that holds the WRITE lease on an inode, or None."""
     value = kv.get(keys.lease(ino))
     return None if value is None else HOLDER.decode(value).session
 
 
 def acquire(draft: Draft, session: int, op: Acquire) -> tuple[Attr, ...]:
-    """Apply `Acquire`. Raises ENOENT, Unavailable (held by another)."""
+    """Acquire WRITE leases. Raises ENOENT, or Unavailable if another session holds the lease."""
     inode = draft.inode(op.ino)
-    held = holder(draft, op.ino)
-    if held is not None and held != session:
-        raise Unavailable(f"session {held} holds WRITE on inode {op.ino}", session=held)
-    if held is None:
+    owner = holder(draft, op.ino)
+    if owner is not None and owner != session:
+        raise Unavailable(f"session {owner} holds WRITE on inode {op.ino}", session=owner)
+    if owner is None:
         grant(draft, session, op.ino)
-    shown = [inode.attr(op.ino)]
+    attrs = [inode.attr(op.ino)]
     for ino in op.more:
-        there = draft.find(ino)
-        held = holder(draft, ino)
-        if there is None or held not in {None, session}:
+        extra = draft.find(ino)
+        owner = holder(draft, ino)
+        if extra is None or owner not in {None, session}:
             continue
-        if held is None:
+        if owner is None:
             grant(draft, session, ino)
-        shown.append(there.attr(ino))
-    return tuple(shown)
+        attrs.append(extra.attr(ino))
+    return tuple(attrs)
 
 
 def release(draft: Draft, session: int, op: Release) -> tuple[Attr, ...]:
-    """Apply `Release`; what the session does not hold is passed over."""
+    """Release WRITE leases, ignoring those that the session does not hold."""
     for ino in op.inos:
         if holder(draft, ino) == session:
             revoke(draft, session, ino)
@@ -53,14 +53,14 @@ def release(draft: Draft, session: int, op: Release) -> tuple[Attr, ...]:
 
 
 def grant(draft: Draft, session: int, ino: int) -> None:
-    """Give WRITE on an inode nobody holds it on."""
+    """Grant the WRITE lease on an inode that has no holder."""
     since = draft.state.epoch
     draft.put(keys.lease(ino), HOLDER.encode(Holder(session), since))
     draft.put(keys.lease_of(session, ino), PRESENT.encode(Present(draft.now), since))
 
 
 def revoke(draft: Draft, session: int, ino: int) -> None:
-    """Take WRITE away from its holder, and what the file was promised with it."""
+    """Revoke a WRITE lease and release the file's quota reservation."""
     if draft.state.limits:
         inode = draft.find(ino)
         if inode is not None and inode.charged:

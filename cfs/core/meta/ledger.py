@@ -1,7 +1,7 @@
-"""What one batch changes in the counts of quotas: gathered by operation, written at its end.
+"""The quota usage changes of one batch, collected per operation and written at its end.
 
-A draft's part of `quota`. Changes are kept by who they count for, and spread over domains only when
-somebody asks for one, or at last.
+Changes are keyed by (tree, user, group). They are distributed to the individual domains only when
+one is read, or at the end of the batch.
 """
 
 from __future__ import annotations
@@ -21,51 +21,48 @@ if TYPE_CHECKING:
 
 
 class Ledger:
-    """The counts of a batch."""
+    """The pending quota usage changes of one batch."""
 
     def __init__(self, kv: Writer) -> None:
         self.enforced = False
-        """The operation is refused when it would pass a quota."""
+        """Whether the current operation is refused if it would exceed a quota."""
         self._kv = kv
         self._usages: dict[Domain, Usage] = {}
         self._uses: quota.Sums = {}
         self._promised: dict[Domain, int] = {}
 
     def look(self, draft: Draft, changed: Mapping[int, Inode | None]) -> quota.Sums:
-        """Give what an operation changes. Raises EDQUOT if it is enforced and passes a cap."""
+        """Return an operation's usage changes. Raises EDQUOT if they exceed an enforced cap."""
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
             quota.check(self.usage, uses, self._promised)
         return uses
 
     def take(self, uses: quota.Sums) -> None:
-        """Count what an operation has changed, and the promises it made; it cannot fail any more.
-
-        The next one begins.
-        """
+        """Record a successful operation's usage and reservations, and begin the next one."""
         sums = self._uses
-        for owners, by in uses.items():
-            there = sums.get(owners)
-            if there is None:
-                sums[owners] = by
+        for owners, delta in uses.items():
+            total = sums.get(owners)
+            if total is None:
+                sums[owners] = delta
             else:
-                for at, number in enumerate(by):
-                    there[at] += number
+                for at, number in enumerate(delta):
+                    total[at] += number
         self.enforced = False
         if self._promised:
             for domain, inodes in self._promised.items():
-                there_is = self.usage(domain)
-                promised = there_is.promised + inodes
-                self._usages[domain] = quota.followed(replace(there_is, promised=promised))
+                usage = self.usage(domain)
+                promised = usage.promised + inodes
+                self._usages[domain] = quota.followed(replace(usage, promised=promised))
             self._promised.clear()
 
     def forget(self) -> None:
-        """Begin the next operation; this one did not happen."""
+        """Discard a failed operation's reservations and begin the next operation."""
         self._promised.clear()
         self.enforced = False
 
     def usage(self, domain: Domain) -> Usage:
-        """Give what a domain used before the operation."""
+        """Return a quota domain's usage before the current operation."""
         self._spread()
         usage = self._usages.get(domain)
         if usage is None:
@@ -73,16 +70,16 @@ class Ledger:
         return usage
 
     def set_usage(self, domain: Domain, usage: Usage) -> None:
-        """Set what a domain uses or its caps, at once: nothing that follows may be refused."""
+        """Set a domain's usage or caps immediately; the command must not fail afterwards."""
         self._spread()
         self._usages[domain] = usage
 
     def promise(self, domain: Domain, inodes: int) -> None:
-        """Promise inodes to a transaction, or (negative) take the promise back."""
+        """Reserve inode quota for a transaction, or release it if `inodes` is negative."""
         self._promised[domain] = self._promised.get(domain, 0) + inodes
 
     def write(self, epoch: int) -> None:
-        """Write what has changed; the batch is over."""
+        """Write the changed usage records at the end of the batch."""
         self._spread()
         for domain, usage in self._usages.items():
             key = keys.usage(domain.kind, domain.id)
@@ -95,5 +92,5 @@ class Ledger:
     def _spread(self) -> None:
         if self._uses:
             sums, self._uses = self._uses, {}
-            for domain, by in quota.spread(sums).items():
-                self._usages[domain] = quota.added(self.usage(domain), by)
+            for domain, delta in quota.spread(sums).items():
+                self._usages[domain] = quota.added(self.usage(domain), delta)

@@ -1,8 +1,8 @@
-"""Applying the commands about quotas, and `Charge`; what counts is decided in `quota`.
+"""Applies the quota commands and `Charge`; `quota` does the accounting.
 
-A directory is marked before what is in it. From then on what is made in it has its mark, and what
-is not marked yet cannot be moved out of it: so a walk from the top down, a page at a time, meets
-everything, whatever others do meanwhile.
+A directory is marked with its quota tree before its contents. From then on, new inodes in it
+inherit the mark, and unmarked ones cannot be moved out. A paged top-down walk therefore reaches
+every inode despite concurrent changes.
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ from cfs.core.meta.records import ENTRIES, Inode, Slot, Usage
 from cfs.core.meta.results import Capped, CappedRow, Marked, Reclaimed
 
 AMPLE = 8
-"""Of the room left, a file is promised beyond its need at most one part in so many."""
+"""A file's reservation exceeds its need by at most 1/AMPLE of the remaining quota."""
 
 
 def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
-    """Apply `Charge`. Raises ENOENT, EISDIR, ESTALE (no lease), EFBIG, EDQUOT."""
+    """Reserve quota for a file's growth.
+
+    Raises ENOENT, EISDIR, ESTALE (no lease), EFBIG, EDQUOT.
+    """
     inode = files.regular(draft, op.ino)
     if leases.holder(draft, op.ino) != session:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
@@ -43,48 +46,48 @@ def charge(draft: Draft, session: int, op: Charge) -> tuple[Attr, ...]:
 
 
 def set_caps(draft: Draft, command: SetCaps) -> Capped:
-    """Apply `SetCaps`. Raises Refused for a leader of the past, and while inodes do not count."""
+    """Set the shard's quota shares. Raises Refused for a stale leader or during a recount."""
     state = draft.state
     if command.term < state.quota_term:
         later = state.quota_term
         raise Refused(f"a leader of term {later} sets the caps", quota_term=later)
     state.quota_term = command.term
     if state.counted != quota.ALL:
-        raise Refused("the shard still counts what is there: try again in a moment")
+        raise Refused("the shard is still counting its quota usage: try again shortly")
     if command.version:
         state.limits = max(state.limits, command.version)
     rows: list[CappedRow] = []
     for cap in command.caps:
-        there = _capped(draft.ledger.usage(cap.domain), cap)
-        draft.ledger.set_usage(cap.domain, there)
+        usage = _capped(draft.ledger.usage(cap.domain), cap)
+        draft.ledger.set_usage(cap.domain, usage)
         rows.append(
             CappedRow(
                 domain=cap.domain,
-                bytes=there.bytes,
-                inodes=there.inodes,
-                held=there.held,
-                promised=there.promised,
-                cap_bytes=there.cap_bytes,
-                cap_inodes=there.cap_inodes,
+                bytes=usage.bytes,
+                inodes=usage.inodes,
+                held=usage.held,
+                promised=usage.promised,
+                cap_bytes=usage.cap_bytes,
+                cap_inodes=usage.cap_inodes,
             )
         )
     return Capped(rows=tuple(rows))
 
 
-def _capped(there: Usage, cap: Cap) -> Usage:
-    if cap.bytes not in {KEEP, there.cap_bytes}:  # the cap in force says nothing new of its share
-        taken = there.bytes + there.held
-        cap_bytes, share = _cap(there.cap_bytes, cap.bytes, taken)
-        there = replace(there, cap_bytes=cap_bytes, share_bytes=share)
-    if cap.inodes not in {KEEP, there.cap_inodes}:
-        taken = there.inodes + there.promised
-        cap_inodes, share = _cap(there.cap_inodes, cap.inodes, taken)
-        there = replace(there, cap_inodes=cap_inodes, share_inodes=share)
-    return there
+def _capped(usage: Usage, cap: Cap) -> Usage:
+    if cap.bytes not in {KEEP, usage.cap_bytes}:  # repeating the current cap keeps the target share
+        taken = usage.bytes + usage.held
+        cap_bytes, share = _cap(usage.cap_bytes, cap.bytes, taken)
+        usage = replace(usage, cap_bytes=cap_bytes, share_bytes=share)
+    if cap.inodes not in {KEEP, usage.cap_inodes}:
+        taken = usage.inodes + usage.promised
+        cap_inodes, share = _cap(usage.cap_inodes, cap.inodes, taken)
+        usage = replace(usage, cap_inodes=cap_inodes, share_inodes=share)
+    return usage
 
 
 def _cap(before: int, wanted: int, taken: int) -> tuple[int, int]:
-    """Give the cap, and what it is to become when less is taken (-1: it is that)."""
+    """Return the new quota cap and the target it shrinks to as usage falls (-1 if reached)."""
     rises = before != UNLIMITED and wanted >= before
     if wanted == UNLIMITED or rises or wanted >= taken:
         return wanted, -1
@@ -92,7 +95,7 @@ def _cap(before: int, wanted: int, taken: int) -> tuple[int, int]:
 
 
 def mark(draft: Draft, command: MarkTree) -> Marked:
-    """Apply `MarkTree`. Raises Refused where another tree begins, `Locked`."""
+    """Assign inodes to a quota tree (`MarkTree`). Raises Refused for a nested tree, `Locked`."""
     directory = draft.find(command.ino)
     if directory is None or not directory.nlink:
         return Marked(marked=0, end=True)
@@ -105,7 +108,7 @@ def mark(draft: Draft, command: MarkTree) -> Marked:
         marked = 1
     if not stat.S_ISDIR(directory.mode):
         return Marked(marked=marked, end=True)
-    looked = 0
+    scanned = 0
     start, stop = keys.entries_range(command.ino, command.hash58)
     for key, value in draft.scan(start, stop):
         hash58 = keys.number_at(key, 9)
@@ -116,8 +119,8 @@ def mark(draft: Draft, command: MarkTree) -> Marked:
             if entry.kind == stat.S_IFDIR or not draft.is_local(entry.ino):
                 return Marked(marked=marked, end=False, ino=entry.ino, **at)
             marked += _mark_one(draft, entry, command)
-            looked += 1
-            if looked >= command.budget:
+            scanned += 1
+            if scanned >= command.budget:
                 return Marked(marked=marked, end=False, **at)
     return Marked(marked=marked, end=True)
 
@@ -132,16 +135,16 @@ def _mark_one(draft: Draft, entry: Slot, command: MarkTree) -> int:
 
 
 def recount(draft: Draft, command: Recount) -> Reclaimed:
-    """Apply `Recount`."""
+    """Start a recount of quota usage if requested, and report whether it is complete."""
     if command.begin:
         draft.state.counted = 0
-        for domain, there in list(quota.usages(draft.kv)):
-            draft.ledger.set_usage(domain, replace(there, bytes=0, inodes=0, held=0))
+        for domain, usage in list(quota.usages(draft.kv)):
+            draft.ledger.set_usage(domain, replace(usage, bytes=0, inodes=0, held=0))
     return Reclaimed(done=draft.state.counted == quota.ALL)
 
 
 def hold(draft: Draft, project: int, uid: int, gid: int, inodes: int) -> None:
-    """Promise an inode that a transaction is to make, or take the promise back."""
+    """Reserve or release quota for an inode that a transaction will create."""
     if project:
         draft.ledger.promise(Domain(TREE, project), inodes)
     draft.ledger.promise(Domain(USER, uid), inodes)

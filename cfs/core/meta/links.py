@@ -1,7 +1,7 @@
-"""Links between directories and inodes: the counting that every namespace change shares.
+"""Link and entry counting, shared by all namespace changes.
 
 A directory's nlink is 2 and one per subdirectory, its size its number of entries; an inode whose
-last link goes is an orphan, kept until nobody pins it. A change of a directory's entries is a
+last link goes is an orphan, kept while it is pinned. A change of a directory's entries is a
 change of its data: mtime, ctime and both versions move.
 """
 
@@ -22,15 +22,15 @@ from cfs.core.meta.records import Inode
 from cfs.core.meta.trash import take_out
 
 NLINK_MAX = 65_000
-"""Names of a file, as on ext4. Directories may have any number of subdirectories."""
+"""The most hard links to a file, as on ext4. Subdirectories are not limited."""
 LINKABLE = 1
-"""Flag of an inode that was made without a name and may get its first."""
+"""Flag of an unnamed inode (O_TMPFILE) that may be linked into a directory."""
 BARE = 2
-"""Flag of an inode that never had an extended attribute: none need be looked for."""
+"""Flag of an inode that never had an extended attribute, so scans can be skipped."""
 
 
 def directory(draft: Draft, ino: int) -> Inode:
-    """Give a directory that still has a name. Raises ENOENT, ENOTDIR, EXDEV (another shard)."""
+    """Return a directory that is still linked. Raises ENOENT, ENOTDIR, EXDEV (another shard)."""
     inode = draft.inode(ino)
     if not stat.S_ISDIR(inode.mode):
         raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
@@ -40,14 +40,14 @@ def directory(draft: Draft, ino: int) -> Inode:
 
 
 def open_directory(draft: Draft, ino: int) -> Inode:
-    """Give a directory that takes new entries. Raises as `directory`, and `Locked`."""
+    """Return a directory that accepts new entries. Raises as `directory` does, or `Locked`."""
     inode = directory(draft, ino)
     check_open(draft, ino)
     return inode
 
 
 def local(draft: Draft, ino: int) -> Inode:
-    """Give the inode of an entry. Raises EXDEV when it lives in another shard."""
+    """Return an inode of this shard. Raises EXDEV if it belongs to another shard."""
     if not draft.is_local(ino):
         raise cross_shard(ino)
     return draft.inode(ino)
@@ -56,7 +56,7 @@ def local(draft: Draft, ino: int) -> Inode:
 def change_entries(
     draft: Draft, ino: int, *, entries: int, subdirectories: int, now: int = 0
 ) -> Attr:
-    """Count entries and subdirectories that came (or, negative, went); `now` 0: the draft's."""
+    """Adjust a directory's entry and link counts; `now` 0 uses the operation's time."""
     inode = draft.inode(ino)
     fields = change.entries(inode, now or draft.now, came=entries, subdirectories=subdirectories)
     return draft.set_inode(ino, replace(inode, **fields, hlc=draft.now))
@@ -65,7 +65,7 @@ def change_entries(
 def change_links(
     draft: Draft, ino: int, difference: int, parent: int | None = None, *, now: int = 0
 ) -> Attr:
-    """Count names of an inode that came or went; the last one gone makes it an orphan.
+    """Adjust an inode's link count; losing the last link makes it an orphan.
 
     A directory loses its own `.` with its only name. `parent` is a directory's new `..`.
     """

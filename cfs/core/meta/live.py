@@ -1,13 +1,13 @@
-"""Which chunks of a segment the extents of a shard refer to: what compaction asks.
+"""Finds the chunks of each segment that a shard still references, for compaction.
 
-Nothing is stored for it. The reverse references name the buckets of files in which extents refer to
-a segment; the pages there say to which chunks, and which bytes of them. An answer goes on where the
-one before it stopped, at any reference, and is bounded by what is looked at: some ten milliseconds
-in the leader's loop, but for one bucket, which is always looked at as a whole.
+No extra state is stored. Reverse references name the file buckets whose extents refer to a segment,
+and the pages there identify the chunks and byte ranges. A reply resumes at the reference where the
+previous one stopped. Its work is limited to about ten milliseconds in the leader's event loop,
+except that a bucket is always scanned completely.
 
-What snapshots show of a file lies in pages of any age. Those that begin more than `KEPT_REACH`
-before a bucket are passed over: they reach into it only across holes, and what is missed so makes
-an old segment live longer, never a chunk get lost.
+A file's snapshot pages can be of any age. Those that start more than `KEPT_REACH` before a bucket
+are skipped. They can reach into it only across holes, and missing them only keeps an old segment
+alive longer; it never loses a chunk.
 """
 
 from __future__ import annotations
@@ -21,21 +21,20 @@ from cfs.core.meta.records import COUNT, PAGE, SegmentRef, State, Tile, since_of
 from cfs.core.segment.container import ROW_BYTES
 
 WORK_MAX = 4096
-"""Of one answer: a reference counts 1, a page of extents `PAGE_WORK`."""
+"""The work limit per reply: a reference costs 1 and an extent page `PAGE_WORK`."""
 PAGE_WORK = 8
 KEPT_REACH = 16 << 20
-"""A page has 64 extents of at most 256 KiB."""
+"""The most file data that one page can map: 64 extents of 256 KiB."""
 SEGMENTS_MAX = 512
 SMALL_BYTES_MAX = 64 << 10
-"""Segments up to this long are told of in any case: they are replicated, and better joined."""
+"""Segments up to this size are always reported: they are replicated and worth merging."""
 _CHUNK = 1
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="live"):
-    """Ask for live chunks, after the reference `after`; of these segments only, if any are named.
+    """Ask for referenced chunks after the cursor `after`, optionally only in `segments`.
 
-    With `changes`, nothing is looked at while the shard has had no change since it gave that
-    number.
+    The scan is skipped if the shard's change counter still equals `changes`.
     """
 
     after: bytes = b""
@@ -44,37 +43,37 @@ class Live(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="live
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What extents refer to of a segment, as far as one answer saw."""
+    """The referenced chunks of one segment, as far as one reply covers them."""
 
     segment: bytes
     data: int
     parity: int
     segment_length: int
     chunks: tuple[int, ...]
-    """By turns: where a chunk begins, how long it is, and for how much of that there is a need."""
+    """Flattened triples for each chunk: offset, stored length and bytes still needed."""
 
 
 class Thin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A file that shows only a part of some chunks, and nothing else shows more of them."""
+    """A file that uses only part of some chunks whose remainder is unreferenced."""
 
     ino: int
     wasted: int
-    """Plain bytes of them that it does not show."""
+    """The unused plaintext bytes in the file's partly used chunks."""
 
 
 class LiveReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page of the answer; go on after `after` unless that is empty."""
+    """A page of live-chunk results; `after` is the next cursor, empty at the end."""
 
     parts: tuple[Part, ...] = ()
     full: bytes = b""
-    """Ids, in order and joined, of segments that are well used by this shard alone."""
+    """The sorted, concatenated ids of segments that this shard alone keeps mostly live."""
     thin: tuple[Thin, ...] = ()
     after: bytes = b""
     changes: int = 0
 
 
 def is_sparse(needed: int, segment_length: int) -> bool:
-    """Tell whether there is a need for two thirds of a segment at most.
+    """Return whether at most two thirds of a segment is still needed.
 
     Where such segments are compacted, what is stored stays below one and a half times what is
     needed, and some two bytes are written for one that is freed.
@@ -83,12 +82,12 @@ def is_sparse(needed: int, segment_length: int) -> bool:
 
 
 def is_thin(shown: int, raw: int) -> bool:
-    """Tell whether the part of a chunk that files show is worth being written again."""
+    """Return whether so little of a chunk is used that rewriting it is worthwhile."""
     return 4 * shown <= 3 * raw
 
 
 class _Chunk:
-    """What is seen of one chunk."""
+    """The references to one chunk found so far."""
 
     __slots__ = ("inos", "kept", "pieces", "raw", "stored")
 
@@ -96,10 +95,10 @@ class _Chunk:
         self.stored = tile.stored
         self.raw = tile.raw
         self.pieces: dict[int, int] = {}
-        """Length shown, by where in the chunk."""
+        """The referenced length at each offset in the chunk."""
         self.inos: dict[int, None] = {}
         self.kept = False
-        """Snapshots show it: only as a whole can it be read from elsewhere."""
+        """Whether a snapshot uses the chunk, so that it can only be moved as a whole."""
 
     @property
     def shown(self) -> int:
@@ -110,8 +109,8 @@ class _Chunk:
         return self.stored * self.shown // max(1, self.raw)
 
 
-class _Seen:
-    """What is seen of one segment. `whole`: every reference of it was looked at."""
+class _SegmentUse:
+    """The references to one segment found so far; `whole` means that all were scanned."""
 
     __slots__ = ("chunks", "form", "whole")
 
@@ -121,29 +120,29 @@ class _Seen:
         self.whole = whole
 
 
-_Shown = tuple[SegmentRef, Tile, bool]
-"""An extent, and whether snapshots show it."""
+_UsedExtent = tuple[SegmentRef, Tile, bool]
+"""An extent with its segment, and whether a snapshot uses it."""
 
 
-class _Look:
-    """One answer being made."""
+class _Scan:
+    """The state of the scan that builds one reply."""
 
     def __init__(self, kv: Reader, state: State) -> None:
         self._kv = kv
         self._state = state
         self._local = local_snapshots.read(kv)
         self.work = 0
-        self.seen: dict[bytes, _Seen] = {}
-        self._buckets: dict[tuple[int, int], dict[bytes, list[_Shown]]] = {}
+        self.seen: dict[bytes, _SegmentUse] = {}
+        self._buckets: dict[tuple[int, int], dict[bytes, list[_UsedExtent]]] = {}
 
     def take(self, key: bytes, count: int, *, first: bool) -> None:
-        """Look at what one reverse reference stands for."""
+        """Record the extents behind one reverse reference."""
         self.work += 1
         segment, ino = key[1:17], keys.number_at(key, 17)
         bucket = int.from_bytes(key[25:], "big")
         seen = self.seen.get(segment)
         if seen is None:
-            seen = self.seen[segment] = _Seen(whole=not first)
+            seen = self.seen[segment] = _SegmentUse(whole=not first)
         for form, tile, kept in self._tiles(segment, ino, bucket, count):
             seen.form = form
             chunk = seen.chunks.get(tile.at)
@@ -153,24 +152,24 @@ class _Look:
             chunk.inos[ino] = None
             chunk.kept |= kept
 
-    def _tiles(self, segment: bytes, ino: int, bucket: int, count: int) -> list[_Shown]:
-        """Give the extents in a bucket that refer to a segment; `count`: how many there are."""
-        known = self._buckets.get((ino, bucket))
-        if known is None:
+    def _tiles(self, segment: bytes, ino: int, bucket: int, count: int) -> list[_UsedExtent]:
+        """Return the extents in a bucket that refer to a segment; `count` is their number."""
+        cached = self._buckets.get((ino, bucket))
+        if cached is None:
             if not bucket & keys.KEPT:  # most files have one page
                 start = bucket << keys.BUCKET_SHIFT
                 value = self._kv.get(keys.page(ino, start))
                 if value is not None:
-                    found = self._page(value, ino, start, bucket).get(segment, [])
-                    if len(found) == count:
-                        return found
-            known = self._buckets[ino, bucket] = self._bucket(ino, bucket)
-        return known.get(segment, [])
+                    tiles = self._page(value, ino, start, bucket).get(segment, [])
+                    if len(tiles) == count:
+                        return tiles
+            cached = self._buckets[ino, bucket] = self._bucket(ino, bucket)
+        return cached.get(segment, [])
 
-    def _bucket(self, ino: int, bucket: int) -> dict[bytes, list[_Shown]]:
+    def _bucket(self, ino: int, bucket: int) -> dict[bytes, list[_UsedExtent]]:
         kv, plain = self._kv, bucket & ~keys.KEPT
         start, stop = plain << keys.BUCKET_SHIFT, (plain + 1) << keys.BUCKET_SHIFT
-        found: dict[bytes, list[_Shown]] = {}
+        by_segment: dict[bytes, list[_UsedExtent]] = {}
         if bucket & keys.KEPT:
             values = (
                 (keys.number_at(keys.of_version(key)[0], 9), value)
@@ -184,59 +183,61 @@ class _Look:
             )
         for offset, value in values:
             for segment, tiles in self._page(value, ino, offset, bucket).items():
-                found.setdefault(segment, []).extend(tiles)
-        return found
+                by_segment.setdefault(segment, []).extend(tiles)
+        return by_segment
 
-    def _page(self, value: bytes, ino: int, offset: int, bucket: int) -> dict[bytes, list[_Shown]]:
-        """Sort the extents of a page that lie in a bucket by their segments."""
+    def _page(
+        self, value: bytes, ino: int, offset: int, bucket: int
+    ) -> dict[bytes, list[_UsedExtent]]:
+        """Group a page's extents within one bucket by segment."""
         self.work += PAGE_WORK
         page, plain = PAGE.decode(value), bucket & ~keys.KEPT
         kept = bucket != plain or versions.needed(
             self._state.snapshots, since_of(value), self._state.epoch
         )
         kept = kept or local_snapshots.shows_live(self._kv, keys.page(ino, offset), self._local)
-        found: dict[bytes, list[_Shown]] = {}
+        by_segment: dict[bytes, list[_UsedExtent]] = {}
         for tile in page.tiles:
             if tile.kind == _CHUNK and offset >> keys.BUCKET_SHIFT == plain:
                 form = page.segments[tile.ref]
-                found.setdefault(form.segment, []).append((form, tile, kept))
+                by_segment.setdefault(form.segment, []).append((form, tile, kept))
             offset += tile.length
-        return found
+        return by_segment
 
 
-def live_page(kv: Reader, asked: Live, *, work_max: int = WORK_MAX) -> LiveReply:
-    """Answer `Live`. Raises Malformed when too many segments are named."""
-    if len(asked.segments) > SEGMENTS_MAX:
-        raise Malformed(f"at most {SEGMENTS_MAX} segments can be asked after at once")
+def live_page(kv: Reader, query: Live, *, work_max: int = WORK_MAX) -> LiveReply:
+    """Return one page of live chunks. Raises Malformed if too many segments are named."""
+    if len(query.segments) > SEGMENTS_MAX:
+        raise Malformed(f"a query may name at most {SEGMENTS_MAX} segments")
     state = read.totals(kv)
     changes = state.changes
-    if changes == asked.changes:
+    if changes == query.changes:
         return LiveReply(changes=changes)
-    look = _Look(kv, state)
-    last = asked.after
-    for start, end in _ranges(asked):
+    scan = _Scan(kv, state)
+    last = query.after
+    for start, end in _ranges(query):
         for key, value in kv.scan(start, end):
-            if look.work >= work_max:
-                return _reply(look, last, changes)
-            # of the segment where the answer before this one stopped some was seen there
-            look.take(key, COUNT.decode(value).extents, first=key[1:17] == asked.after[1:17])
+            if scan.work >= work_max:
+                return _reply(scan, last, changes)
+            # the previous reply covered part of the segment at which it stopped
+            scan.take(key, COUNT.decode(value).extents, first=key[1:17] == query.after[1:17])
             last = key
-    return _reply(look, b"", changes)
+    return _reply(scan, b"", changes)
 
 
-def _ranges(asked: Live) -> list[tuple[bytes, bytes]]:
-    after = asked.after + b"\0" if asked.after else b"r"
-    if not asked.segments:
+def _ranges(query: Live) -> list[tuple[bytes, bytes]]:
+    after = query.after + b"\0" if query.after else b"r"
+    if not query.segments:
         return [(after, prefix_end(b"r"))]
-    ranges = [keys.references_range(s) for s in sorted(set(asked.segments))]
+    ranges = [keys.references_range(s) for s in sorted(set(query.segments))]
     return [(max(start, after), end) for start, end in ranges if after < end]
 
 
-def _reply(look: _Look, after: bytes, changes: int) -> LiveReply:
+def _reply(scan: _Scan, after: bytes, changes: int) -> LiveReply:
     parts: list[Part] = []
     full: list[bytes] = []
     wasted: dict[int, int] = {}
-    for segment, seen in look.seen.items():
+    for segment, seen in scan.seen.items():
         form, chunks = seen.form, seen.chunks
         if not chunks:
             continue

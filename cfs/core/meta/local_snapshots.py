@@ -15,7 +15,7 @@ The epochs inside the values are the primary's and play no part, so a local snap
 change of roles, and a full resynchronization with a site whose history has diverged.
 
 The segments that a saved page names are counted in `keys.KEPT` buckets, like those of ordinary
-snapshots. That keeps the garbage collector away, and leads compaction and resealing to the page.
+snapshots. That keeps the garbage collector away, and leads compaction and re-encryption to it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 STEP_RECORDS = 512
-"""Versions that one log entry looks at."""
+"""The number of saved versions that one log entry scans."""
 _ABSENT = b""
 _END = versions.EPOCH_MAX + 1
 _SAVED = frozenset(b"idexb")
@@ -74,7 +74,7 @@ def save(draft: Draft, key: bytes, *, removed: bool) -> None:
 
 
 def shows_live(kv: Reader, key: bytes, local: LocalSnapshots) -> bool:
-    """Tell whether a local snapshot shows the live value of `key`."""
+    """Return whether a local snapshot still uses the live value of `key`."""
     return bool(local.numbers) and not _saved_since(kv, key, local)
 
 
@@ -106,26 +106,26 @@ def drop(draft: Draft, command: DropLocalSnapshot) -> Scanned:
     newer = next((other for other in left if other > number), _END)
     start = command.after + b"\0" if command.after else keys.local_version_index(number, b"")
     index = kv.scan(start, keys.local_version_index(newer, b""))
-    found = [key for key, _ in itertools.islice(index, STEP_RECORDS)]
+    batch = [key for key, _ in itertools.islice(index, STEP_RECORDS)]
     removed = 0
-    for entry in found:
+    for entry in batch:
         until, key = keys.epoch_at(entry, 1), entry[5:]
         if not _needed(kv, key, until, left):
             version = keys.local_version(key, until)
             _remove(draft, version, kv.get(version) or _ABSENT)
             removed += 1
-    return Scanned(changed=removed, after=found[-1] if len(found) == STEP_RECORDS else b"")
+    return Scanned(changed=removed, after=batch[-1] if len(batch) == STEP_RECORDS else b"")
 
 
 def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
     """Apply `PurgeRetired`."""
     start = command.after + b"\0" if command.after else b"vb"
-    found = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
+    batch = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
     floor = draft.state.key_floor
-    retired = [key for key, value in found if value and INLINE.decode(value).key_version < floor]
+    retired = [key for key, value in batch if value and INLINE.decode(value).key_version < floor]
     for key in retired:
         draft.kv.put(key, _ABSENT)
-    return Scanned(changed=len(retired), after=found[-1][0] if len(found) == STEP_RECORDS else b"")
+    return Scanned(changed=len(retired), after=batch[-1][0] if len(batch) == STEP_RECORDS else b"")
 
 
 class View:
@@ -159,8 +159,8 @@ class View:
 
     def _saved(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield the saved value of each key in the range that has changed since the snapshot."""
-        found = self._kv.scan(b"v" + start, b"v" + end, reverse=reverse)
-        for key, group in itertools.groupby(found, lambda pair: keys.of_version(pair[0])[0]):
+        batch = self._kv.scan(b"v" + start, b"v" + end, reverse=reverse)
+        for key, group in itertools.groupby(batch, lambda pair: keys.of_version(pair[0])[0]):
             later = [pair for pair in group if keys.of_version(pair[0])[1] >= self._number]
             if later:
                 yield key, min(later)[1]
@@ -189,10 +189,10 @@ def _saved_since(kv: Reader, key: bytes, local: LocalSnapshots) -> list[tuple[by
 
 
 def _needed(kv: Reader, key: bytes, until: int, numbers: tuple[int, ...]) -> bool:
-    """Tell whether one of the snapshots reads this version."""
+    """Return whether any of these local snapshots reads this saved version."""
     before = next(_versions(kv, key, 0, until, reverse=True), None)
-    place = bisect_left(numbers, keys.of_version(before[0])[1] + 1 if before else 0)
-    return place < len(numbers) and numbers[place] <= until
+    position = bisect_left(numbers, keys.of_version(before[0])[1] + 1 if before else 0)
+    return position < len(numbers) and numbers[position] <= until
 
 
 def _remove(draft: Draft, version: bytes, value: bytes) -> None:

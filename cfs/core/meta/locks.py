@@ -1,12 +1,13 @@
-"""Locks of cross-shard transactions: who holds a name, an inode, a directory's existence.
+"""Locks that cross-shard transactions hold on directory entries, inodes and directories.
 
-    name lock   exclusive; the name may not change
+    name lock   exclusive; the directory entry may not change
     inode lock  exclusive; its links and parent may not change; a `shut` directory takes no entries
-    pin         shared; the directory may not be removed, with `stay` nor moved
+    pin         shared; the directory may not be removed or, with `stay`, moved
 
-An operation that meets one answers `Locked(txid, coordinator)` and has not happened. Whoever meets
-an old lock settles the transaction at its coordinator. Nobody waits while holding, so no deadlock.
-The state record counts locks: in a shard without any, every check is one comparison.
+An operation that hits a lock fails with `Locked(txid, coordinator)` and has no effect. A leader
+that finds an old lock resolves the transaction at its coordinator. No transaction waits while
+holding locks, so there is no deadlock. The state record counts locks, so in a shard without any,
+each check is one comparison.
 """
 
 from __future__ import annotations
@@ -19,19 +20,19 @@ from cfs.core.meta.records import LOCK, PINS, Lock, Pin, Pins
 
 
 def held(kv: Reader, key: bytes) -> Lock | None:
-    """Give who holds a name or inode."""
+    """Return the transaction lock on an entry or inode, or None."""
     value = kv.get(key)
     return None if value is None else LOCK.decode(value)
 
 
 def pins_of(kv: Reader, ino: int) -> tuple[Pin, ...]:
-    """Give the pins of a directory."""
+    """Return the transaction pins on a directory."""
     value = kv.get(keys.pins(ino))
     return () if value is None else PINS.decode(value).pins
 
 
 def check_name_free(draft: Draft, parent: int, name: bytes) -> None:
-    """Raise `Locked` when a transaction holds the name."""
+    """Raise `Locked` if a transaction has locked the directory entry."""
     if draft.state.locks and (lock := held(draft, keys.name_lock(parent, name))):
         raise _locked(lock, f"name {name!r} in directory {parent}")
 
@@ -72,7 +73,7 @@ def check_rename_lock_free(draft: Draft) -> None:
 
 
 def take(draft: Draft, key: bytes, lock: Lock) -> None:
-    """Take a lock that was checked to be free; its own again is nothing new, but for `shut`."""
+    """Take a lock that is free or held by the same transaction; retaking can add `shut`."""
     before = held(draft, key)
     if before is None:
         draft.state.locks += 1
@@ -91,7 +92,7 @@ def drop(draft: Draft, key: bytes, txid: bytes) -> None:
 
 
 def pin(draft: Draft, ino: int, new: Pin) -> None:
-    """Pin a directory; once a transaction and strength."""
+    """Pin a directory for a transaction, unless an identical pin exists."""
     pins = pins_of(draft, ino)
     if new in pins:
         return

@@ -1,4 +1,4 @@
-"""What fsck puts right: counts of an inode, names that lead nowhere. Checked again when applied."""
+"""Repairs of inode counts and dangling entries for fsck, revalidated when applied."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cfs.core.meta.results import Done
 
 
 def mend(draft: Draft, command: Mend) -> Done:
-    """Apply `Mend`. Raises Refused when the inode is not as it was found any more."""
+    """Correct an inode's counts. Raises Refused if the inode changed since it was checked."""
     inode = draft.find(command.ino)
     if inode is None or (inode.nlink, inode.size) != (command.nlink_was, command.size_was):
         raise Refused(f"inode {command.ino} has changed since it was checked")
@@ -29,7 +29,7 @@ def mend(draft: Draft, command: Mend) -> Done:
 
 
 def drop_entry(draft: Draft, command: DropEntry) -> Done:
-    """Apply `DropEntry`. Raises Refused when the name leads somewhere else by now."""
+    """Remove a dangling directory entry. Raises Refused if it changed since it was checked."""
     slot = find(draft, command.parent, command.name)
     if slot is None or slot.ino != command.ino:
         raise Refused(f"{command.name!r} in directory {command.parent} has changed meanwhile")

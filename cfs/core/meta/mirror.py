@@ -1,13 +1,14 @@
-"""A shard of a following site: it has the records of the same shard at the site it follows.
+"""A shard at a secondary site, which mirrors the same shard at the primary.
 
-They arrive *staged* (`Stage`), where nobody sees them. When those of every shard are there they are
-shown, some thousand an entry (`Show`); readers wait meanwhile, so they see one moment of all shards
-or the next, never a mixture. From then on the shard is what it was there: inode numbers, snapshots,
-trash and quotas included. Only where chunks lie differs: pages arrive with this site's segments,
-and what they refer to is counted here.
+Records first arrive *staged* (`Stage`) and invisible. Once every shard has its records, they are
+applied, a few thousand per log entry (`Show`). Readers wait meanwhile, so they see one recovery
+point across all shards or the next, never a mixture. The shard then equals the primary's, including
+inode numbers, snapshots, trash and quotas. Only chunk locations differ: pages arrive with this
+site's segments, and their references are counted here.
 
-While it follows (`keys.FOLLOWS`), a shard changes nothing by itself: no trimming, no counting.
-Sessions, leases, locks, garbage and local snapshots are each site's own (`SHARED` leaves them out).
+A secondary shard (`keys.FOLLOWS`) makes no changes of its own, such as trimming or recounting.
+Sessions, leases, locks, garbage collection state and local snapshots are per site (`SHARED` omits
+them).
 """
 
 from __future__ import annotations
@@ -26,49 +27,49 @@ from cfs.core.meta.results import Done, Scanned, Shown
 from cfs.core.meta.versions import EPOCH_MAX
 
 SHARED = frozenset(b"idebnxouhHNygqm")
-"""Kinds of records that both sites have; see `keys`."""
+"""The record kinds that are replicated between sites; see `keys`."""
 SERIAL_LEAP = 1 << 24
-"""Inode numbers that the site that wrote before may have given after the last moment both have."""
+"""Inode numbers skipped at failover, since the old primary may already have used them."""
 EVICT_PAGES = 512
-"""Pages that one `Evict` looks at."""
+"""The number of extent pages that one `Evict` scans."""
 _EVICTED = b"\xff" * 8
-"""Begins the id of a segment that does not exist: evicted extents refer to it."""
+"""The id prefix of the nonexistent segment to which evicted extents refer."""
 _PAGE, _STATE = ord("e"), ord("m")
 _PAGES = (b"e", b"he")
 _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "changes")
-"""What of a shard's state is each site's own."""
+"""The fields of the shard state that are not replicated between sites."""
 
 
 def follows(kv: Reader) -> bool:
-    """Tell whether the shard follows another site's."""
+    """Return whether the shard is a secondary that mirrors another site."""
     return kv.get(keys.FOLLOWS) is not None
 
 
 def showing(kv: Reader) -> bool:
-    """Tell whether some staged records are shown by now, and not all."""
+    """Return whether the shard is partway through applying its staged records."""
     return kv.get(keys.SHOWING) is not None
 
 
 def replaces_all(kv: Reader) -> bool:
-    """Tell whether what is staged takes the place of everything."""
+    """Return whether the staged records are a full copy that replaces all existing ones."""
     return kv.get(keys.STAGED) is not None
 
 
 def staged_inos(kv: Reader, most: int) -> set[int] | None:
-    """Give the inodes that staged records belong to, as far as a reader could have them.
+    """Return the inodes whose client-visible records have staged changes.
 
     None: there are more records than `most`.
     """
     staged = kv.scan(keys.STAGED + b"\0", prefix_end(keys.STAGED))
-    found = [key for key, _ in itertools.islice(staged, most + 1)]
-    if len(found) > most:
+    batch = [key for key, _ in itertools.islice(staged, most + 1)]
+    if len(batch) > most:
         return None
-    return {keys.number_at(key, 2) for key in found if key[1] in b"idebx"}
+    return {keys.number_at(key, 2) for key in batch if key[1] in b"idebx"}
 
 
 def stage(draft: Draft, command: Stage) -> Done:
-    """Apply `Stage`. Raises Condemned: chunks of these segments are to be stored again."""
-    _take_turn(draft, command.number)
+    """Stage records from the primary. Raises Condemned if their chunks must be stored again."""
+    _check_pass(draft, command.number)
     kv = draft.kv
     segments: dict[bytes, None] = {}
     for key, value in command.records:
@@ -76,7 +77,7 @@ def stage(draft: Draft, command: Stage) -> Done:
             segments |= dict.fromkeys(ref.segment for ref in PAGE.decode(value).segments)
     collection.check_segments(draft, segments)
     if command.anew:
-        _forget(draft)
+        _discard_staged(draft)
     if command.whole:
         kv.put(keys.STAGED, b"\0")
     kv.put(keys.FOLLOWS, PRESENT.encode(Present(draft.now), 0))
@@ -87,42 +88,42 @@ def stage(draft: Draft, command: Stage) -> Done:
 
 
 def show(draft: Draft, command: Show) -> Shown:
-    """Apply `Show`."""
-    _take_turn(draft, command.number)
+    """Make the next batch of staged records visible (`Show`)."""
+    _check_pass(draft, command.number)
     kv, count = draft.kv, max(1, command.count)
     cursor = kv.get(keys.SHOWING) or b"\0"
     if kv.get(keys.STAGED) is not None:
         kv.put(keys.SHOWING, _clear(draft, cursor, count))
         return Shown(left=True)
-    found = list(itertools.islice(kv.scan(keys.STAGED, prefix_end(keys.STAGED)), count))
-    if not found:
+    batch = list(itertools.islice(kv.scan(keys.STAGED, prefix_end(keys.STAGED)), count))
+    if not batch:
         kv.delete(keys.SHOWING)
         return Shown(left=False)
     kv.put(keys.SHOWING, cursor)
-    for staged, value in found:
+    for staged, value in batch:
         _replace(draft, staged[1:], value or None)
         kv.delete(staged)
     return Shown(left=True)
 
 
 def unstage(draft: Draft, command: Unstage) -> Shown:
-    """Apply `Unstage`."""
-    _take_turn(draft, command.number)
+    """Discard the next batch of staged records (`Unstage`)."""
+    _check_pass(draft, command.number)
     staged = draft.kv.scan(keys.STAGED, prefix_end(keys.STAGED))
-    found = [key for key, _ in itertools.islice(staged, max(1, command.count))]
-    for key in found:
+    batch = [key for key, _ in itertools.islice(staged, max(1, command.count))]
+    for key in batch:
         draft.kv.delete(key)
-    return Shown(left=bool(found))
+    return Shown(left=bool(batch))
 
 
 def evict(draft: Draft, command: Evict) -> Scanned:
-    """Apply `Evict`."""
-    _take_turn(draft, command.number)
+    """Release the data of a batch of pages that the staged records delete (`Evict`)."""
+    _check_pass(draft, command.number)
     kv, after = draft.kv, command.after + b"\0"
     scans = (kv.scan(max(p, after), prefix_end(p)) for p in _PAGES if after < prefix_end(p))
-    found = list(itertools.islice(itertools.chain.from_iterable(scans), EVICT_PAGES))
+    batch = list(itertools.islice(itertools.chain.from_iterable(scans), EVICT_PAGES))
     nowhere, changed = _EVICTED + keys.u64(command.number), 0
-    for key, value in found:
+    for key, value in batch:
         if not _is_deleted(kv, key):
             continue
         page = PAGE.decode(value)
@@ -130,52 +131,52 @@ def evict(draft: Draft, command: Evict) -> Scanned:
             segments = tuple(replace(ref, segment=nowhere) for ref in page.segments)
             _replace(draft, key, PAGE.encode(replace(page, segments=segments), since_of(value)))
             changed += 1
-    return Scanned(changed=changed, after=found[-1][0] if len(found) == EVICT_PAGES else b"")
+    return Scanned(changed=changed, after=batch[-1][0] if len(batch) == EVICT_PAGES else b"")
 
 
 def follow(draft: Draft, _command: Follow) -> Done:
-    """Apply `Follow`."""
+    """Make the shard a read-only secondary (`Follow`)."""
     draft.kv.put(keys.FOLLOWS, PRESENT.encode(Present(draft.now), 0))
     return Done()
 
 
 def lead(draft: Draft, _command: Lead) -> Done:
-    """Apply `Lead`."""
+    """Make a secondary shard writable, discarding staged records (`Lead`)."""
     if follows(draft.kv):
         assert not showing(draft.kv)
-        _forget(draft)
+        _discard_staged(draft)
         draft.kv.delete(keys.FOLLOWS)
         draft.state.serial += SERIAL_LEAP
     return Done()
 
 
-def _take_turn(draft: Draft, number: int) -> None:
-    """Raise Refused for what belongs to an earlier pass than the latest one heard of."""
+def _check_pass(draft: Draft, number: int) -> None:
+    """Record the replication pass number. Raises Refused if a later pass has begun."""
     if not number:
         return
     value = draft.kv.get(keys.PASS)
     latest = 0 if value is None else PRESENT.decode(value).hlc
     if number < latest:
-        raise Refused("another pass brings what the other site has by now")
+        raise Refused("a newer replication pass has superseded this one")
     if number > latest:
         draft.kv.put(keys.PASS, PRESENT.encode(Present(number), 0))
 
 
-def _forget(draft: Draft) -> None:
+def _discard_staged(draft: Draft) -> None:
     for key, _ in list(draft.kv.scan(keys.STAGED, prefix_end(keys.STAGED))):
         draft.kv.delete(key)
 
 
 def _clear(draft: Draft, after: bytes, count: int) -> bytes:
-    """Remove some shared records that the other site does not have; give the last looked at."""
+    """Remove a batch of records that the primary lacks; return the last key scanned."""
     kv = draft.kv
-    found = [key for key, _ in itertools.islice(kv.scan(after + b"\0", b"\xff"), count)]
-    for key in found:
+    batch = [key for key, _ in itertools.islice(kv.scan(after + b"\0", b"\xff"), count)]
+    for key in batch:
         if key[0] in SHARED and kv.get(keys.STAGED + key) is None:
             _replace(draft, key, None)
-    if len(found) < count:
+    if len(batch) < count:
         kv.delete(keys.STAGED)
-    return found[-1] if found else after
+    return batch[-1] if batch else after
 
 
 def _replace(draft: Draft, key: bytes, value: bytes | None) -> None:
@@ -200,7 +201,7 @@ def _replace(draft: Draft, key: bytes, value: bytes | None) -> None:
 
 
 def _is_deleted(kv: Reader, key: bytes) -> bool:
-    """Tell whether the staged records delete a page for good, rather than rewrite or move it."""
+    """Return whether the staged records delete a page, rather than rewrite or move it."""
     if not _is_gone(kv, key):
         return False
     if key[0] != _PAGE:
@@ -221,7 +222,7 @@ def _is_gone(kv: Reader, key: bytes) -> bool:
 
 
 def _merge(draft: Draft, value: bytes) -> None:
-    """Take over the shard's own counters, but for what is each site's own."""
+    """Adopt the primary shard's counters, except the per-site ones."""
     theirs = STATE.decode(value)
     for name in theirs.__struct_fields__:
         if name not in _OWN:

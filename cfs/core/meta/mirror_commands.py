@@ -1,7 +1,7 @@
-"""Commands of a shard that another site fills; what they do is in `mirror`.
+"""Shard commands for replication from the primary site; `mirror` applies them.
 
-`number` is that of the pass they belong to, and later ones have higher numbers: a command of an
-earlier pass that was long on its way is refused. 0: it counts whenever it comes.
+`number` identifies the replication pass and increases with each one, so a delayed command of an
+earlier pass is refused. 0 skips this check.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ STEP_RECORDS = 2000
 
 
 class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stage"):
-    """Keep records until they are shown; an empty value: the record is gone.
+    """Stage records from the primary without making them visible; empty values delete.
 
-    `anew`: forget what was staged before. `whole`: it is all that the other site has, what else is
-    here goes. The shard follows from then on.
+    `reset` first discards earlier staged records. `whole` marks a full copy: all other replicated
+    records will be deleted. The shard becomes a secondary.
     """
 
     LEVEL: ClassVar[int] = 2
@@ -31,7 +31,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sta
 
 
 class Show(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show"):
-    """Let staged records take the place of those that are seen, so many at most."""
+    """Replace visible records with up to `count` staged ones."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -40,7 +40,7 @@ class Show(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show
 
 
 class Unstage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unstage"):
-    """Forget staged records, so many at most: before others are staged `anew`, or none any more."""
+    """Discard up to `count` staged records, before staging restarts or ends."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -61,12 +61,12 @@ class Evict(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="evi
 
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lead"):
-    """Follow no more: the shard is written to here. What was staged and not shown is forgotten."""
+    """Make a secondary shard writable, discarding its staged records."""
 
     LEVEL: ClassVar[int] = 2
 
 
 class Follow(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="follow"):
-    """Change nothing from now on but what another site sends."""
+    """Make the shard a secondary, which accepts changes only from the primary site."""
 
     LEVEL: ClassVar[int] = 2

@@ -1,8 +1,8 @@
-"""A set of names in two bytes each: what is in it is found, what is not rarely is.
+"""A Bloom filter of file names that uses two bytes per name.
 
-A scalable Bloom filter: layers of a power of two of bits, each twice as long as the one before,
-with 16 bits and 4 probes a name, so that about one name in 400 of a layer is taken for another.
-Nothing can be taken out.
+The filter grows in layers, each a power of two of bits and twice as long as the previous one. With
+16 bits and 4 probes per name, the false positive rate is about 1 in 400 per layer. Names cannot be
+removed.
 """
 
 from __future__ import annotations
@@ -10,27 +10,27 @@ from __future__ import annotations
 from cfs.core.meta.keys import name_hash
 
 FIRST_BITS = 18
-BITS_A_NAME = 16
+BITS_PER_NAME = 16
 PROBES = 4
 _STEP_SHIFT = 29
 
 
 class NameFilter:
-    """Names that were dropped elsewhere and must not be taken for absent."""
+    """A Bloom filter of names evicted from a cache, which must not be reported as absent."""
 
-    __slots__ = ("_layers", "_room")
+    __slots__ = ("_layers", "_remaining")
 
     def __init__(self) -> None:
         self._layers: list[bytearray] = []
-        self._room = 0
+        self._remaining = 0
 
     def add(self, name: bytes) -> None:
-        """Take a name in."""
-        if not self._room:
+        """Add a name to the filter."""
+        if not self._remaining:
             bits = FIRST_BITS + len(self._layers)
             self._layers.append(bytearray(1 << (bits - 3)))
-            self._room = (1 << bits) // BITS_A_NAME
-        self._room -= 1
+            self._remaining = (1 << bits) // BITS_PER_NAME
+        self._remaining -= 1
         layer = self._layers[-1]
         at, step, mask = _probes(name, layer)
         for _ in range(PROBES):
@@ -38,7 +38,7 @@ class NameFilter:
             at = (at + step) & mask
 
     def __contains__(self, name: bytes) -> bool:
-        """Tell whether a name may be in it; False is certain."""
+        """Return whether the filter may contain a name; False is definite."""
         return any(_has(layer, name) for layer in self._layers)
 
 
@@ -52,7 +52,7 @@ def _has(layer: bytearray, name: bytes) -> bool:
 
 
 def _probes(name: bytes, layer: bytearray) -> tuple[int, int, int]:
-    """Give the first bit, the step to the next, and the mask of a layer's bits."""
+    """Return a name's first bit position, its probe step, and the layer's bit mask."""
     mask = (len(layer) << 3) - 1
     hashed = name_hash(name)
     return hashed & mask, (hashed >> _STEP_SHIFT) | 1, mask

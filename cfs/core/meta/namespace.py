@@ -1,4 +1,4 @@
-"""Names: create, unlink, rmdir and link, to the letter of POSIX, within one shard.
+"""POSIX create, unlink, rmdir and link within one shard.
 
 Whatever needs an inode of another shard is refused with EXDEV and `cross=True`; the service runs
 it as a transaction. Every function validates first and changes then. Renaming is in `renaming`.
@@ -21,7 +21,7 @@ from cfs.core.meta.records import Inode
 
 TARGET_BYTES_MAX = 4095
 RESERVED_MAX = 1 << 16
-"""Inode numbers reserved at once."""
+"""The most inode numbers that one request may reserve."""
 _UID_MAX = (1 << 32) - 1
 _KINDS = frozenset(
     {
@@ -37,14 +37,14 @@ _KINDS = frozenset(
 
 
 def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
-    """Apply `Create`: the new inode, then its directory."""
+    """Create an inode and its entry; return the inode's and the directory's attributes."""
     now = draft.stamp(op.time_ns)
     parent = links.open_directory(draft, op.parent)
     check_name(op.name)
     access.may_enter(parent, op.caller)
     locks.check_name_free(draft, op.parent, op.name)
-    if (there := find(draft, op.parent, op.name)) is not None:
-        raise exists(draft, op.parent, op.name, there.ino, there.kind)
+    if (existing := find(draft, op.parent, op.name)) is not None:
+        raise exists(draft, op.parent, op.name, existing.ino, existing.kind)
     kind = check_new(op)
     protection.check_entries(op.parent, parent, removes=False)
     access.may_make(parent, op)
@@ -71,7 +71,7 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
 
 
 def make_orphan(draft: Draft, session: int, op: MakeOrphan) -> tuple[Attr, ...]:
-    """Apply `MakeOrphan`: the inode; its directory does not change."""
+    """Create an unnamed file and return its attributes; the directory does not change."""
     parent = links.open_directory(draft, op.parent)
     check_owner(op.uid, op.gid)
     if not stat.S_ISREG(op.mode) or op.mode >> 16:
@@ -89,7 +89,7 @@ def make_orphan(draft: Draft, session: int, op: MakeOrphan) -> tuple[Attr, ...]:
 
 
 def unlink(draft: Draft, _session: int, op: Unlink) -> tuple[Attr, ...]:
-    """Apply `Unlink`: the inode with its new nlink, then the directory."""
+    """Unlink a file; return its updated attributes and the directory's."""
     now = draft.stamp(op.time_ns)
     parent = links.directory(draft, op.parent)
     access.may_enter(parent, op.caller)
@@ -109,7 +109,7 @@ def unlink(draft: Draft, _session: int, op: Unlink) -> tuple[Attr, ...]:
 
 
 def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
-    """Apply `Rmdir`: the removed directory, then its parent."""
+    """Remove an empty directory; return its attributes and its parent's."""
     now = draft.stamp(op.time_ns)
     parent = links.directory(draft, op.parent)
     access.may_enter(parent, op.caller)
@@ -135,7 +135,7 @@ def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
 
 
 def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
-    """Apply `Link`: the inode, then the directory."""
+    """Create a hard link; return the inode's and the directory's attributes."""
     now = draft.stamp(op.time_ns)
     parent = links.open_directory(draft, op.parent)
     check_name(op.name)
@@ -144,8 +144,8 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     inode = links.local(draft, op.ino)
     if stat.S_ISDIR(inode.mode):
         raise FsError(errno.EPERM, f"inode {op.ino} is a directory: it has one name")
-    if (there := find(draft, op.parent, op.name)) is not None:
-        raise exists(draft, op.parent, op.name, there.ino, there.kind)
+    if (existing := find(draft, op.parent, op.name)) is not None:
+        raise exists(draft, op.parent, op.name, existing.ino, existing.kind)
     access.may_add(parent, op.caller)
     protection.check_entries(op.parent, parent, removes=False)
     protection.check_names(draft, op.ino, 1, keeps_versions=op.keeps_versions)
@@ -154,7 +154,7 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     if inode.project != parent.project:
         if inode.nlink:
             raise quota.crossing(op.ino)
-        # without a name it belongs nowhere yet
+        # an inode without links is not bound to a quota tree
         draft.set_inode(op.ino, msgspec.structs.replace(inode, project=parent.project))
     set_entry(draft, op.parent, op.name, op.ino, stat.S_IFMT(inode.mode))
     attr = links.change_links(draft, op.ino, 1, now=now)
@@ -166,7 +166,7 @@ def new_inode(
     target: bytes = b"", now: int = 0, acl: bytes = b"", default_acl: bytes = b"",
     project: int = 0,
 ) -> Inode:  # fmt: skip
-    """Make an inode with its first link (a directory: two), and count it."""
+    """Build an inode with one link (two for a directory) and add it to the shard's count."""
     draft.state.inodes += 1
     fields = change.born(
         now or draft.now, mode=mode, uid=uid, gid=gid, rdev=rdev, parent=parent, target=target,
@@ -176,7 +176,7 @@ def new_inode(
 
 
 def check_same(ino: int, expected: int, name: bytes) -> None:
-    """Raise ESTALE when a name is not the inode its client removed it as (0: whatever it is)."""
+    """Raise ESTALE if an entry does not refer to the expected inode; 0 accepts any."""
     if expected not in {0, ino}:
         raise FsError(errno.ESTALE, f"{name!r} is inode {ino} now, not {expected}")
 
@@ -188,9 +188,10 @@ def check_empty(inode: Inode | Attr, ino: int) -> None:
 
 
 def exists(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> FsError:
-    """Make EEXIST; `ino`, `kind` and, in this shard, `attr` (an `Attr` as a list) say who is there.
+    """Return an EEXIST error that describes the existing inode.
 
-    `msgspec.convert(detail["attr"], Attr)` gives the attributes.
+    The detail has `ino`, `kind` and, if the inode is in this shard, `attr`, which
+    `msgspec.convert(detail["attr"], Attr)` decodes.
     """
     detail: dict[str, object] = {"ino": ino, "kind": kind}
     if (inode := draft.find(ino)) is not None:
@@ -199,7 +200,7 @@ def exists(draft: Draft, parent: int, name: bytes, ino: int, kind: int) -> FsErr
 
 
 def check_owner(uid: int | None, gid: int | None) -> None:
-    """Raise EINVAL for numbers that are no user or group."""
+    """Raise EINVAL for an out-of-range uid or gid."""
     for number in (uid, gid):
         if number is not None and not 0 <= number <= _UID_MAX:
             raise FsError(errno.EINVAL, f"{number} is no user or group")
@@ -223,7 +224,7 @@ def check_new(op: Create) -> int:
 
 
 def reserve(draft: Draft, _session: int, op: ReserveInos) -> int:
-    """Apply `ReserveInos`: the first number."""
+    """Reserve a range of inode numbers and return the first."""
     if not 0 < op.count <= RESERVED_MAX:
         raise FsError(errno.EINVAL, f"{op.count} numbers at once, at most {RESERVED_MAX}")
     return draft.reserve_inos(op.count)

@@ -1,6 +1,6 @@
-"""The room in quotas that operations need, seen before they are applied.
+"""Predicts the quota that operations will need before they are applied.
 
-So a shard's leader can fetch more of a limit first.
+The shard leader can then request a larger share first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from cfs.core.meta.operations import OPERATIONS
 
 
 def lacking(kv: Reader, ops: Iterable[ClientOp], steps: Iterable[Step] = ()) -> tuple[Want, ...]:
-    """Give what limited domains have not enough room for."""
+    """Return the needs of the quota domains whose remaining share is too small."""
     sums: estimates.Sums = {}
     for op in ops:
         OPERATIONS[type(op)].room(kv, op, sums)

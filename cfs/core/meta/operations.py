@@ -1,17 +1,17 @@
-"""The table of operations that clients send to a shard: what each does, touches and estimates.
+"""The table of client operations, with each one's handler, footprint and quota estimate.
 
-Leaders read the table to know what to latch and to recall, replicas to apply, clients to know what
-of their caches an operation under way makes uncertain, and what its answer must have. To add one:
+Leaders use the table to decide what to latch and recall, and replicas to apply operations. Clients
+use it to find the cache entries that an operation in flight makes uncertain, and to validate
+replies. To add an operation:
 
-1. Its message in `cfs.core.api.meta`, with a new `LEVEL`, and its name in `ClientOp` there.
-2. A line for that level in `cfs.core.levels.TABLE`, which has one level a release.
-3. A row here; the function that applies it in the module of its subject, beside this one.
-4. The client sends it by `Session.mutate` (as in `cfs.fs.client.attributes`), but only if
-   `Router.level()` has reached that level: below it the leader has the client come again until its
-   deadline.
+1. Define its message in `cfs.core.api.meta`, with a new `LEVEL`, and add it to `ClientOp`.
+2. Add a line for that level to `cfs.core.levels.TABLE`, which has one level per release.
+3. Add a row here, and its handler to the matching module of this package.
+4. Send it with `Session.mutate` (as in `cfs.fs.client.attributes`), but only once `Router.level()`
+   has reached that level. Below it, the leader makes the client retry until its deadline.
 
-One on names in several shards has a case in `cfs.fs.meta.transactions.plan`; one after which the
-leader has work to do, in `cfs.fs.meta.shard.mutation`.
+An operation on entries in several shards also needs a case in `cfs.fs.meta.transactions.plan`, and
+one with follow-up work for the leader in `cfs.fs.meta.shard.mutation`.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ from cfs.core.meta import (
 from cfs.core.meta.draft import Draft
 
 Name = tuple[int, bytes]
-"""Of an entry: its directory and its name there."""
+"""A directory entry, as (parent inode, name)."""
 WEIGHT = 128
-"""Bytes of an operation without what it carries."""
+"""The approximate encoded size of an operation without its payload, in bytes."""
 GROUP_WEIGHT = 5
-"""Bytes of each supplementary group of its caller."""
+"""The encoded size of each supplementary group of the caller, in bytes."""
 
 
 def _nothing(_op: Any) -> tuple[()]:
@@ -78,35 +78,35 @@ def _weight(op: Any) -> int:
     return WEIGHT if caller is None else WEIGHT + GROUP_WEIGHT * len(caller.groups)
 
 
-def _no_room(_kv: Reader, _op: Any, _sums: estimates.Sums) -> None:
+def _no_quota(_kv: Reader, _op: Any, _sums: estimates.Sums) -> None:
     pass
 
 
 class Operation(NamedTuple):
-    """A row. What it does not say there is none of."""
+    """The properties of one type of client operation; omitted ones default to empty."""
 
     apply: Callable[[Draft, int, Any], tuple[Attr, ...] | int]
-    """Carry it out for a session; give the inodes it changed, or the number that was asked for."""
+    """Applies the operation; returns the changed inodes or the first reserved number."""
     about: Callable[[Any], tuple[int, ...]]
-    """Inodes that it names."""
+    """The inodes that the operation names."""
     names: Callable[[Any], tuple[Name, ...]] = _nothing
-    """Entries that it changes, and their directories with them."""
+    """The directory entries that the operation changes, along with their directories."""
     leads: Callable[[Any], tuple[Name, ...]] = _nothing
-    """Those of them whose inode changes, too."""
+    """The changed entries whose inodes also change."""
     ends: Callable[[Any], tuple[Name, ...]] = _nothing
-    """Those of them whose inode may end."""
+    """The changed entries whose inodes may lose their last link."""
     changes: Callable[[Any], tuple[int, ...]] = _nothing
-    """Other inodes whose bytes or attributes it changes."""
+    """Other inodes whose data or attributes the operation changes."""
     claims: Callable[[Any], tuple[int, ...]] = _nothing
-    """Inodes of which others give their leases back, though nothing changes that they see."""
-    room: Callable[[Reader, Any, estimates.Sums], None] = _no_room
-    """Add what it needs of quotas."""
+    """Inodes whose leases are recalled from other sessions although nothing visible changes."""
+    room: Callable[[Reader, Any, estimates.Sums], None] = _no_quota
+    """Adds the operation's quota needs to an estimate."""
     weight: Callable[[Any], int] = _weight
-    """About how many bytes it has in a message."""
+    """The operation's approximate encoded size in bytes."""
     is_reading: Callable[[Any], bool] = lambda _op: False
-    """Whether who may only read may send it."""
+    """Whether a read-only client may send the operation."""
     is_answer: Callable[[Any, OpResult, int], bool] = lambda _op, _result, _shard: True
-    """Whether a success, from this shard, has what `OpResult` promises for the operation."""
+    """Whether a successful reply from the shard has the contents that `OpResult` specifies."""
 
 
 def _name(op: Any) -> tuple[Name, ...]:
@@ -138,7 +138,7 @@ def _ino(op: Any) -> tuple[int, ...]:
 
 
 def _is_shared(op: Lock) -> bool:
-    """Tell whether a lock is none on the whole file system, which would keep all others out."""
+    """Return False for an exclusive lock on the root directory, which blocks all others."""
     return op.ino != ROOT_INO or op.kind != LockKind.WRITE
 
 
@@ -151,7 +151,7 @@ def _has_both_files(op: CopyRange, result: OpResult, shard: int) -> bool:
 
 
 def _has_entry(_op: Create, result: OpResult, _shard: int) -> bool:
-    """Tell whether inode and directory came; where several shards took part, neither may."""
+    """Return whether a create's reply has both inode and directory, or (cross-shard) neither."""
     return len(result.attrs) != 1
 
 
@@ -168,7 +168,7 @@ def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
 
 
 def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
-    """Make the row of an operation that names one inode, and is answered with it."""
+    """Build the table row of an operation that names one inode and returns its attributes."""
     return Operation(apply, _ino, is_answer=_has_inode, **columns)
 
 

@@ -1,8 +1,8 @@
-"""Packing: inline chunks move into segments, without any change a reader could notice.
+"""Packing: moving inline chunks into segments, transparently to readers.
 
-Only where the data is changes: size, times and versions stay, and snapshots that show the same
-pages show them packed too. A chunk that was overwritten in the
-meantime is passed over. Sealed bytes leave the shard with the last extent that needs them.
+Only the data's location changes. Size, times and versions stay, and snapshots that share the pages
+see them packed too. A chunk overwritten in the meantime is skipped. An inline chunk is deleted with
+the last extent that needs it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from cfs.core.meta.results import Packed
 
 
 def pack(draft: Draft, command: Pack) -> Packed:
-    """Apply `Pack`. Raises Condemned, ENOENT, EINVAL (another chunk than the inline one)."""
+    """Point inline extents at their packed copies.
+
+    Raises Condemned, ENOENT, or EINVAL for a mismatched chunk.
+    """
     inode = draft.inode(command.ino)
     collection.check_segments(draft, {ref.segment: None for _, ref in command.replacements})
     replaced = 0

@@ -1,4 +1,4 @@
-"""Pages of extents: how a file's tiles are kept, loaded in windows and stored again.
+"""Storage of a file's extents ("tiles") in pages.
 
 A page holds up to 64 consecutive tiles under the offset of its first; the pages of a file tile
 `[0, size)`, an empty file has none. A *window* is the run of whole pages a change touches. Storing
@@ -22,7 +22,7 @@ _RANGE_MAX = keys.OFFSET_MAX + 1
 
 
 class Window:
-    """Consecutive pages of one file: where each starts, and all their tiles."""
+    """Consecutive extent pages of one file: their start offsets and all their extents."""
 
     __slots__ = ("starts", "tiles")
 
@@ -46,7 +46,7 @@ def load(kv: Reader, ino: int, start: int, stop: int) -> Window:
 
 
 def store(draft: Draft, ino: int, window: Window, tiles: Sequence[Extent]) -> int:
-    """Replace a window's tiles and give the difference in allocated bytes."""
+    """Replace the extents of a page window and return the change in allocated bytes."""
     before = window.tiles
     difference = account(draft, ino, before, -1) + account(draft, ino, tiles, 1)
     appended = not before or not tiles or _end(tiles) > _end(before)
@@ -63,9 +63,9 @@ def store(draft: Draft, ino: int, window: Window, tiles: Sequence[Extent]) -> in
 
 
 def repack(draft: Draft, ino: int, start: int, change: Callable[[Extent], Extent]) -> int:
-    """Replace tiles of one page by what means the same; give how many.
+    """Replace a page's extents with equivalent ones and return how many changed.
 
-    The page stays as old as it was, so snapshots that show it show it so too.
+    The page keeps its epoch, so snapshots that share it see the change too.
     """
     key = keys.page(ino, start)
     value = draft.get(key)
@@ -82,7 +82,7 @@ def repack(draft: Draft, ino: int, start: int, change: Callable[[Extent], Extent
 
 
 def read(kv: Reader, ino: int, start: int, stop: int) -> Iterable[Extent]:
-    """Yield the tiles that overlap `[start, stop)`, page by page."""
+    """Yield the extents that overlap `[start, stop)`, reading page by page."""
     first = next(kv.scan(keys.page(ino, 0), keys.page(ino, start + 1), reverse=True), None)
     begin = keys.number_at(first[0], 9) if first is not None else start
     for key, value in kv.scan(keys.page(ino, begin), keys.page(ino, min(stop, _RANGE_MAX))):
@@ -104,7 +104,7 @@ def kept(
 
 
 def backwards(kv: Reader, ino: int, inode: Inode) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of an inode's pages, the last one first, doomed ones too.
+    """Yield an inode's extent pages in reverse order, including those awaiting trimming.
 
     Most files have no page or one: those are found without a scan.
     """
@@ -142,7 +142,7 @@ def encode(tiles: Sequence[Extent], since: int) -> bytes:
 
 
 def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
-    """Append the tiles of the page that starts at `offset`."""
+    """Decode the page that starts at file offset `offset` and append its extents."""
     page = PAGE.decode(value)
     segments = page.segments
     for t in page.tiles:
@@ -169,7 +169,7 @@ def decode_into(tiles: list[Extent], offset: int, value: bytes) -> None:
 
 
 def account(draft: Draft, ino: int, tiles: Sequence[Extent], sign: int) -> int:
-    """Count what tiles refer to, once more or once less; give their allocated bytes, signed."""
+    """Add or subtract the references of extents; return their signed allocated bytes."""
     allocated = 0
     for tile in tiles:
         kind = tile.kind
@@ -184,7 +184,7 @@ def account(draft: Draft, ino: int, tiles: Sequence[Extent], sign: int) -> int:
 
 
 def _split(tiles: Sequence[Extent], *, appended: bool) -> Iterable[Sequence[Extent]]:
-    """Cut tiles into pages: full ones where a file grows, even ones where it is overwritten."""
+    """Split extents into pages: full pages for an append, even ones for an overwrite."""
     count = len(tiles)
     if count <= TILES_MAX:
         if count:

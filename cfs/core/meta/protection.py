@@ -38,7 +38,7 @@ _APPEND, _TRUNCATE = 0o2000, 0o1000
 
 
 def protect(draft: Draft, _session: int, op: Protect) -> tuple[Attr, ...]:
-    """Apply `Protect`; see there for what it raises."""
+    """Change an inode's flags, retention or legal hold; `Protect` lists the errors."""
     inode = draft.inode(op.ino)
     _check_request(inode, op)
     locks.check_removable(draft, op.ino)  # a prepared transaction was checked without this
@@ -60,7 +60,7 @@ def protect(draft: Draft, _session: int, op: Protect) -> tuple[Attr, ...]:
 
 
 def is_locked(protection: Protection | None, now_ns: int) -> bool:
-    """Tell whether a file has a legal hold, or a retention period that has not ended."""
+    """Return whether a file has a legal hold or an unexpired retention period."""
     if protection is None:
         return False
     retention = protection.retention
@@ -71,14 +71,14 @@ def is_locked(protection: Protection | None, now_ns: int) -> bool:
 
 
 def check_entries(ino: int, directory: Inode | Attr, *, removes: bool) -> None:
-    """Let a directory gain an entry or (`removes`) lose or replace one. Raises EPERM."""
+    """Check that a directory may gain or (`removes`) lose or replace an entry. Raises EPERM."""
     protection = directory.protection
     if protection is not None and (protection.flagged if removes else protection.immutable):
         raise _refusal(ino, protection)
 
 
 def check_names(draft: Draft, ino: int, difference: int, *, keeps_versions: bool = False) -> None:
-    """Let an inode gain a name (1), lose one (-1) or be renamed (0). Raises EPERM."""
+    """Check that an inode may be linked (1), unlinked (-1) or renamed (0). Raises EPERM."""
     inode = draft.inode(ino)
     protection = inode.protection
     if protection is None:
@@ -93,7 +93,7 @@ def check_names(draft: Draft, ino: int, difference: int, *, keeps_versions: bool
 
 
 def permits_write(protection: Protection | None, *, appends: bool) -> bool:
-    """Tell whether a file may be written; `appends`: no existing byte changes."""
+    """Return whether a file may be written; `appends` means that no existing byte changes."""
     if protection is None:
         return True
     if protection.immutable or protection.legal_hold or protection.retention is not None:
@@ -108,7 +108,7 @@ def check_write(ino: int, protection: Protection | None, *, appends: bool) -> No
 
 
 def check_open(attr: Attr, flags: int) -> None:
-    """Let a file be opened with these flags of open(2). Raises EPERM."""
+    """Check that a file's protection allows these open(2) flags. Raises EPERM."""
     if access.wanted(flags) & access.WRITE:
         appends = flags & (_APPEND | _TRUNCATE) == _APPEND
         check_write(attr.ino, attr.protection, appends=appends)
@@ -118,7 +118,7 @@ def check_open(attr: Attr, flags: int) -> None:
 
 
 def check_attributes(draft: Draft, inode: Inode, op: SetAttr) -> None:
-    """Let attributes be set. Raises EPERM."""
+    """Check that an inode's protection allows an attribute change. Raises EPERM."""
     protection = inode.protection
     if protection is None:
         return
@@ -133,7 +133,10 @@ def check_attributes(draft: Draft, inode: Inode, op: SetAttr) -> None:
 
 
 def check_xattr(inode: Inode, op: SetXattr | RemoveXattr) -> None:
-    """Let an extended attribute change; an append removes file capabilities. Raises EPERM."""
+    """Check that an inode's protection allows an xattr change. Raises EPERM.
+
+    An append-only file may lose its file capabilities, because an append removes them.
+    """
     protection = inode.protection
     if protection is None or not protection.flagged:
         return

@@ -1,4 +1,4 @@
-"""Questions one meta node asks a shard's leader, answered from its state without proposing.
+"""Read-only queries from a metadata node to a shard leader, which bypass the Raft log.
 
 They travel as `Internal(read=True)`: one tagged msgpack array each way. The answers are hints for
 the collector; what makes collection safe are the commands `Condemn` and `Standing`.
@@ -21,27 +21,27 @@ from cfs.core.meta.records import ENTRIES
 
 SEGMENTS_MAX = 4096
 REFERENCES_MAX = 64
-"""Segments of one answer: their pages are read in the leader's loop, some 50 us each."""
+"""The most segments per reply; each of their pages costs the leader about 50 us."""
 SEARCHED_MAX = 4096
 LISTED_MAX = 100_000
-"""Names of a directory that are searched for an inode."""
+"""The most entries of one directory that are searched for an inode."""
 
 
 class Candidates(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="candidates"):
-    """Ask which segments nothing here refers to any more: at most `limit`, after `after`."""
+    """Ask for up to `limit` segments after `after` that lost their last reference here."""
 
     limit: int
     after: bytes = b""
 
 
 class Unreferred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unreferred"):
-    """Ask which of these segments nothing here refers to."""
+    """Ask which of these segments the shard does not reference."""
 
     segments: tuple[bytes, ...]
 
 
 class Referred(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="referred"):
-    """Ask for the segments after `after` that extents here refer to, and for what of them."""
+    """Ask for the referenced segments after `after`, with their referenced chunks."""
 
     limit: int
     after: bytes = b""
@@ -80,13 +80,13 @@ class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     segment_length: int
     chunks: tuple[Chunk, ...]
     counted: int
-    """Extents, by the reverse references."""
+    """The number of extents in the segment according to the reverse references."""
     found: int
-    """Extents that are really there."""
+    """The number of extents that actually refer to the segment."""
 
 
 class Segments(msgspec.Struct, frozen=True, array_like=True):
-    """The answer."""
+    """A query reply that lists segment ids."""
 
     segments: tuple[bytes, ...]
 
@@ -95,26 +95,26 @@ _ENCODER = msgspec.msgpack.Encoder()
 
 
 class References(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `Referred`."""
+    """The referenced segments; the reply to `Referred`."""
 
     references: tuple[Reference, ...]
 
 
 class Inos(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `Referrers`."""
+    """The inodes that refer to a segment; the reply to `Referrers`."""
 
     inos: tuple[int, ...]
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `Name`: empty when it is not there."""
+    """An inode's name (empty if not found) and its directory's parent."""
 
     name: bytes
     parent: int
 
 
 class Found(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to `Names`: (inode, directory, name), and where to go on (empty: the end)."""
+    """Matching entries as (inode, directory, name), and the next cursor (empty at the end)."""
 
     names: tuple[tuple[int, int, bytes], ...]
     after: bytes
@@ -131,90 +131,90 @@ _SEGMENTS = msgspec.msgpack.Decoder(Segments)
 
 
 def encode(query: Query) -> bytes:
-    """Give the bytes of a question."""
+    """Encode a shard query."""
     return _ENCODER.encode(query)
 
 
 def decode_segments(answer: bytes) -> tuple[bytes, ...]:
-    """Read an answer. Raises Malformed."""
+    """Decode a reply that lists segment ids. Raises Malformed."""
     try:
         return _SEGMENTS.decode(answer).segments
     except UNREADABLE as error:
-        raise Malformed(f"answer does not decode: {error}") from error
+        raise Malformed(f"query reply does not decode: {error}") from error
 
 
 def decode_references(answer: bytes) -> tuple[Reference, ...]:
-    """Read the answer to `Referred`."""
+    """Decode the reply to a query for referenced segments."""
     return msgspec.msgpack.decode(answer, type=References).references
 
 
 def decode_inos(answer: bytes) -> tuple[int, ...]:
-    """Read the answer to `Referrers`."""
+    """Decode the reply to a query for the inodes that refer to a segment."""
     return msgspec.msgpack.decode(answer, type=Inos).inos
 
 
 def decode_named(answer: bytes) -> Named:
-    """Read the answer to `Name`."""
+    """Decode the reply to a query for one inode's name."""
     return msgspec.msgpack.decode(answer, type=Named)
 
 
 def decode_found(answer: bytes) -> Found:
-    """Read the answer to `Names`."""
+    """Decode the reply to a search for the names of inodes."""
     return msgspec.msgpack.decode(answer, type=Found)
 
 
 def decode_live(answer: bytes) -> live.LiveReply:
-    """Read the answer to `Live`."""
+    """Decode the reply to a query for live chunks."""
     return msgspec.msgpack.decode(answer, type=live.LiveReply)
 
 
 def decode_old(answer: bytes) -> resealing.OldReply:
-    """Read the answer to `Old`."""
+    """Decode the reply to a query for pages that use old volume keys."""
     return msgspec.msgpack.decode(answer, type=resealing.OldReply)
 
 
 def answer(kv: Reader, query: bytes) -> bytes:
-    """Answer an encoded question from a shard's state. Raises Malformed."""
+    """Run an encoded query on a shard's state and encode the reply. Raises Malformed."""
     try:
-        asked = _QUERY.decode(query)
+        request = _QUERY.decode(query)
     except UNREADABLE as error:
         raise Malformed(f"question does not decode: {error}") from error
-    if isinstance(asked, Referred):
-        return _ENCODER.encode(References(_referred(kv, asked)))
-    if isinstance(asked, Referrers):
-        return _ENCODER.encode(Inos(_referrers(kv, asked)))
-    if isinstance(asked, Name):
-        return _ENCODER.encode(_name(kv, asked))
-    special = _ANSWERS.get(type(asked))
-    if special is not None:
-        return _ENCODER.encode(special(kv, asked))
-    if isinstance(asked, Candidates):
-        limit = min(max(asked.limit, 0), SEGMENTS_MAX)
-        segments = read.candidates(kv, limit, asked.after)
+    if isinstance(request, Referred):
+        return _ENCODER.encode(References(_referred(kv, request)))
+    if isinstance(request, Referrers):
+        return _ENCODER.encode(Inos(_referrers(kv, request)))
+    if isinstance(request, Name):
+        return _ENCODER.encode(_name(kv, request))
+    handler = _HANDLERS.get(type(request))
+    if handler is not None:
+        return _ENCODER.encode(handler(kv, request))
+    if isinstance(request, Candidates):
+        limit = min(max(request.limit, 0), SEGMENTS_MAX)
+        segments = read.candidates(kv, limit, request.after)
     else:
-        if len(asked.segments) > SEGMENTS_MAX:
-            raise Malformed(f"at most {SEGMENTS_MAX} segments can be asked after at once")
-        if any(len(s) != SEGMENT_ID_BYTES for s in asked.segments):
+        if len(request.segments) > SEGMENTS_MAX:
+            raise Malformed(f"a query may name at most {SEGMENTS_MAX} segments")
+        if any(len(s) != SEGMENT_ID_BYTES for s in request.segments):
             raise Malformed("a segment id has 16 bytes")
         segments = tuple(
             s
-            for s in asked.segments
+            for s in request.segments
             if next(iter(kv.scan(*keys.references_range(s))), None) is None
         )
     return _ENCODER.encode(Segments(segments))
 
 
-def _referred(kv: Reader, asked: Referred) -> tuple[Reference, ...]:
-    found: list[Reference] = []
-    after = asked.after
-    while len(found) < min(max(asked.limit, 1), REFERENCES_MAX):
+def _referred(kv: Reader, request: Referred) -> tuple[Reference, ...]:
+    matches: list[Reference] = []
+    after = request.after
+    while len(matches) < min(max(request.limit, 1), REFERENCES_MAX):
         start = b"r" + after + b"\xff" * 14 if after else b"r"
         first = next(iter(kv.scan(start, prefix_end(b"r"))), None)
         if first is None:
             break
         after = first[0][1:17]
-        found.append(_reference(kv, after))
-    return tuple(found)
+        matches.append(_reference(kv, after))
+    return tuple(matches)
 
 
 def _reference(kv: Reader, segment: bytes) -> Reference:
@@ -239,47 +239,47 @@ def _reference(kv: Reader, segment: bytes) -> Reference:
     )
 
 
-def _referrers(kv: Reader, asked: Referrers) -> tuple[int, ...]:
-    found: dict[int, None] = {}
-    for key, _ in kv.scan(*keys.references_range(asked.segment)):
-        if len(found) >= asked.limit:
+def _referrers(kv: Reader, request: Referrers) -> tuple[int, ...]:
+    matches: dict[int, None] = {}
+    for key, _ in kv.scan(*keys.references_range(request.segment)):
+        if len(matches) >= request.limit:
             break
-        found[keys.number_at(key, 17)] = None
-    return tuple(found)
+        matches[keys.number_at(key, 17)] = None
+    return tuple(matches)
 
 
-def _names(kv: Reader, asked: Names) -> Found:
-    wanted = set(asked.inos)
-    found: list[tuple[int, int, bytes]] = []
-    start = asked.after + b"\0" if asked.after else b"d"
+def _names(kv: Reader, request: Names) -> Found:
+    wanted = set(request.inos)
+    matches: list[tuple[int, int, bytes]] = []
+    start = request.after + b"\0" if request.after else b"d"
     for number, (key, value) in enumerate(kv.scan(start, prefix_end(b"d"))):
         for slot in ENTRIES.decode(value).slots:
             if slot.ino in wanted:
                 wanted.remove(slot.ino)
-                found.append((slot.ino, keys.number_at(key, 1), slot.name))
+                matches.append((slot.ino, keys.number_at(key, 1), slot.name))
         if not wanted:
             break
         if number >= SEARCHED_MAX:
-            return Found(tuple(found), key)
-    return Found(tuple(found), b"")
+            return Found(tuple(matches), key)
+    return Found(tuple(matches), b"")
 
 
-def _name(kv: Reader, asked: Name) -> Named:
-    inode = read.inode(kv, asked.parent)
+def _name(kv: Reader, request: Name) -> Named:
+    inode = read.inode(kv, request.parent)
     if inode is None:
         return Named(b"", 0)
-    for number, (_, value) in enumerate(kv.scan(*keys.entries_range(asked.parent))):
+    for number, (_, value) in enumerate(kv.scan(*keys.entries_range(request.parent))):
         for slot in ENTRIES.decode(value).slots:
-            if slot.ino == asked.ino:
+            if slot.ino == request.ino:
                 return Named(slot.name, inode.parent)
         if number >= LISTED_MAX:
             break
     return Named(b"", inode.parent)
 
 
-_ANSWERS: dict[type, Callable[[Reader, Any], Any]] = {
-    Referred: lambda kv, asked: References(_referred(kv, asked)),
-    Referrers: lambda kv, asked: Inos(_referrers(kv, asked)),
+_HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
+    Referred: lambda kv, request: References(_referred(kv, request)),
+    Referrers: lambda kv, request: Inos(_referrers(kv, request)),
     Name: _name,
     Names: _names,
     check.EntryPage: check.entry_rows,

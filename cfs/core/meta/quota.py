@@ -1,22 +1,21 @@
-"""Counting what inodes use, by directory tree, user and group, and keeping it within the limits.
+"""Quota accounting and enforcement by directory tree, user and group.
 
-Every inode counts in three domains: the tree it belongs to (`project`: the inode of the tree's
-top; 0: none), its owner and its group. It counts one inode, its `size` in bytes (a directory's is
-its number of entries, as `stat` shows), and, a file, what it is *charged* beyond its size: room
-its writer was promised. What lies in the trash does not count; what is unlinked but open does.
+Every inode counts in three domains: its tree (`project`, the tree's root inode, or 0), its owner
+and its group. It counts as one inode plus its `size` in bytes (for a directory the entry count, as
+`stat` shows). A file also counts the space *charged* (reserved) beyond its size. Inodes in the
+trash do not count; unlinked but open ones do.
 
-The counts follow from the inodes an operation changes, when its draft is committed: they are exact
-by construction. A shard knows of each limit only its own part of it (`cap`); the parts together
-never exceed the limit, so no shard asks another before it says yes. An operation of a client that
-would pass a cap is refused with EDQUOT, whole. Entries of directories count, but are not refused:
-they are bounded by inodes.
+Usage is derived from the inodes that an operation changes when its draft is committed, so it is
+exact by construction. A shard knows only its own share (`cap`) of each limit. The shares never add
+up to more than the limit, so a shard never has to consult another. A client operation that would
+exceed a cap fails atomically with EDQUOT. Directory entries are counted but never refused, because
+the inode limit bounds them.
 
-An inode whose number is above `State.counted` does not count yet: shards made before there were
-quotas count their inodes step by step.
+Inodes numbered above `State.counted` are not counted yet: shards that predate quotas count their
+inodes incrementally.
 
-A tree's members are those below its top, by marks on the inodes: what is made in a directory gets
-its mark, and names do not move from one tree to another (EXDEV, as on XFS: `mv` copies). Trees do
-not nest.
+Tree membership is a mark on each inode. New inodes inherit their directory's mark, and entries
+cannot move between trees (EXDEV, as on XFS, so `mv` copies). Trees do not nest.
 """
 
 from __future__ import annotations
@@ -43,47 +42,47 @@ if TYPE_CHECKING:
 ALL = (1 << 64) - 1
 """`State.counted` of a shard that counts every inode."""
 STEP_INODES = 256
-"""Inodes that an entry begins to count beside its own work."""
+"""The number of inodes that each log entry counts during an incremental recount."""
 _KIND, _DIRECTORY = 0o170000, stat.S_IFDIR
 
 Owners = tuple[int, int, int]
-"""Tree, user and group that an inode counts for."""
+"""The tree, user and group to which an inode's usage is attributed."""
 Sums = dict[Owners, list[int]]
-"""Bytes, bytes held, inodes, and bytes that may be refused, by whom they count for."""
+"""Usage per owner: bytes, reserved bytes, inodes, and bytes subject to enforcement."""
 
 
-def domains(there: Inode | Attr) -> tuple[Domain, ...]:
-    """Give the domains an inode counts in."""
-    return _owned(there.project, there.uid, there.gid)
+def domains(inode: Inode | Attr) -> tuple[Domain, ...]:
+    """Return the quota domains (tree, user, group) of an inode."""
+    return _owned(inode.project, inode.uid, inode.gid)
 
 
 def usage(kv: Reader, domain: Domain) -> Usage:
-    """Give what a domain uses in this shard, and its cap here."""
+    """Return a quota domain's usage and caps in this shard."""
     value = kv.get(keys.usage(domain.kind, domain.id))
     return Usage() if value is None else USAGE.decode(value)
 
 
 def usages(kv: Reader, after: Domain | None = None) -> Iterator[tuple[Domain, Usage]]:
-    """Yield every domain that uses something or is limited here, in order after one."""
+    """Yield the quota domains with usage or caps in this shard, in order after `after`."""
     start = b"q" if after is None else keys.usage(after.kind, after.id) + b"\0"
     for key, value in kv.scan(start, prefix_end(b"q")):
         yield Domain(key[1], keys.number_at(key, 2)), USAGE.decode(value)
 
 
-def is_limited(there: Usage) -> bool:
-    """Tell whether a domain has a cap."""
-    return there.cap_bytes != UNLIMITED or there.cap_inodes != UNLIMITED
+def is_limited(current: Usage) -> bool:
+    """Return whether a quota domain has a cap."""
+    return current.cap_bytes != UNLIMITED or current.cap_inodes != UNLIMITED
 
 
-def room(there: Usage) -> tuple[int, int]:
-    """Give the bytes and inodes that may still be taken; below 0: there are too many."""
+def room(current: Usage) -> tuple[int, int]:
+    """Return the bytes and inodes left under a quota cap; negative if it is exceeded."""
     return (
         keys.OFFSET_MAX
-        if there.cap_bytes == UNLIMITED
-        else there.cap_bytes - there.bytes - there.held,
+        if current.cap_bytes == UNLIMITED
+        else current.cap_bytes - current.bytes - current.held,
         keys.OFFSET_MAX
-        if there.cap_inodes == UNLIMITED
-        else there.cap_inodes - there.inodes - there.promised,
+        if current.cap_inodes == UNLIMITED
+        else current.cap_inodes - current.inodes - current.promised,
     )
 
 
@@ -91,7 +90,7 @@ def room(there: Usage) -> tuple[int, int]:
 
 
 def count(draft: Draft, changed: Mapping[int, Inode | None]) -> Sums:
-    """Give by how much what is used changes with these inodes."""
+    """Return the change in quota usage that these changed inodes cause."""
     sums: Sums = {}
     counted = draft.state.counted
     for ino, after in changed.items():
@@ -100,45 +99,50 @@ def count(draft: Draft, changed: Mapping[int, Inode | None]) -> Sums:
         before = draft.before(ino)
         if before is None:
             if after is not None:
-                _weigh(sums, after, 1)
+                _add_usage(sums, after, 1)
         elif after is None:
-            _weigh(sums, before, -1)
-        elif not _weighs_the_same(before, after):
-            _weigh(sums, before, -1)
-            _weigh(sums, after, 1)
+            _add_usage(sums, before, -1)
+        elif not _same_usage(before, after):
+            _add_usage(sums, before, -1)
+            _add_usage(sums, after, 1)
     return sums
 
 
 def spread(sums: Sums) -> dict[Domain, list[int]]:
-    """Give the sums of each domain."""
-    found: dict[Domain, list[int]] = {}
-    for (project, uid, gid), by in sums.items():
+    """Convert usage by (tree, user, group) into usage by individual quota domain."""
+    by_domain: dict[Domain, list[int]] = {}
+    for (project, uid, gid), delta in sums.items():
         for domain in _owned(project, uid, gid):
-            there = found.get(domain)
-            found[domain] = by if there is None else [x + y for x, y in zip(there, by, strict=True)]
-    return found
+            total = by_domain.get(domain)
+            by_domain[domain] = (
+                delta if total is None else [x + y for x, y in zip(total, delta, strict=True)]
+            )
+    return by_domain
 
 
-def added(there: Usage, by: list[int]) -> Usage:
-    """Give what a domain uses after a change."""
-    then = replace(
-        there, bytes=there.bytes + by[0], held=there.held + by[1], inodes=there.inodes + by[2]
+def added(current: Usage, delta: list[int]) -> Usage:
+    """Return a domain's usage after applying a change."""
+    updated = replace(
+        current,
+        bytes=current.bytes + delta[0],
+        held=current.held + delta[1],
+        inodes=current.inodes + delta[2],
     )
-    assert min(then.bytes, then.held, then.inodes) >= 0, then
-    return followed(then)
+    assert min(updated.bytes, updated.held, updated.inodes) >= 0, updated
+    return followed(updated)
 
 
-def followed(there: Usage) -> Usage:
-    """Have caps that are above what they were meant to be follow down what is used."""
-    if there.share_bytes >= 0:
-        taken = there.bytes + there.held
-        cap, share = _lowered(there.cap_bytes, there.share_bytes, taken)
-        there = replace(there, cap_bytes=cap, share_bytes=share)
-    if there.share_inodes >= 0:
-        taken = there.inodes + there.promised
-        cap, share = _lowered(there.cap_inodes, there.share_inodes, taken)
-        there = replace(there, cap_inodes=cap, share_inodes=share)
-    return there
+def followed(current: Usage) -> Usage:
+    """Lower quota caps towards their target shares as far as current usage allows."""
+    if current.share_bytes >= 0:
+        taken = current.bytes + current.held
+        cap, share = _lowered(current.cap_bytes, current.share_bytes, taken)
+        current = replace(current, cap_bytes=cap, share_bytes=share)
+    if current.share_inodes >= 0:
+        taken = current.inodes + current.promised
+        cap, share = _lowered(current.cap_inodes, current.share_inodes, taken)
+        current = replace(current, cap_inodes=cap, share_inodes=share)
+    return current
 
 
 def _lowered(cap: int, share: int, taken: int) -> tuple[int, int]:
@@ -147,54 +151,54 @@ def _lowered(cap: int, share: int, taken: int) -> tuple[int, int]:
 
 
 def check(usage_of: Callable[[Domain], Usage], sums: Sums, promised: Mapping[Domain, int]) -> None:
-    """Raise EDQUOT when a change would pass a cap."""
+    """Raise EDQUOT if a change would exceed a quota cap."""
     differences = spread(sums)
     for domain in {**differences, **promised}:
-        there = usage_of(domain)
-        if not is_limited(there):
+        current = usage_of(domain)
+        if not is_limited(current):
             continue
-        by = differences.get(domain, [0, 0, 0, 0])
-        bytes_left, inodes_left = room(there)
-        inodes = by[2] + promised.get(domain, 0)
-        if by[3] > 0 > bytes_left - by[0] - by[1]:
+        delta = differences.get(domain, [0, 0, 0, 0])
+        bytes_left, inodes_left = room(current)
+        inodes = delta[2] + promised.get(domain, 0)
+        if delta[3] > 0 > bytes_left - delta[0] - delta[1]:
             raise exceeded(domain, "bytes")
         if inodes > 0 > inodes_left - inodes:
             raise exceeded(domain, "inodes")
 
 
 def exceeded(domain: Domain, what: str) -> FsError:
-    """Make EDQUOT."""
-    of = f"{NAMES[domain.kind]} {domain.id}"
-    return FsError(errno.EDQUOT, f"the quota of {of} has no room for more {what}")
+    """Return the EDQUOT error for a quota domain."""
+    subject = f"{NAMES[domain.kind]} {domain.id}"
+    return FsError(errno.EDQUOT, f"the quota of {subject} has no room for more {what}")
 
 
-def _weighs_the_same(one: Inode, other: Inode) -> bool:
+def _same_usage(first: Inode, other: Inode) -> bool:
     return (
-        one.size == other.size
-        and one.charged == other.charged
-        and one.uid == other.uid
-        and one.gid == other.gid
-        and one.project == other.project
-        and bool(one.trashed) == bool(other.trashed)
-        and one.flags & EXEMPT == other.flags & EXEMPT
+        first.size == other.size
+        and first.charged == other.charged
+        and first.uid == other.uid
+        and first.gid == other.gid
+        and first.project == other.project
+        and bool(first.trashed) == bool(other.trashed)
+        and first.flags & EXEMPT == other.flags & EXEMPT
     )
 
 
-def _weigh(sums: Sums, inode: Inode, sign: int) -> None:
+def _add_usage(sums: Sums, inode: Inode, sign: int) -> None:
     if inode.trashed or inode.flags & EXEMPT:
         return
     size, held = inode.size, 0
     if inode.charged > size:
         held = inode.charged - size
     owners = (inode.project, inode.uid, inode.gid)
-    by = sums.get(owners)
-    if by is None:
-        by = sums[owners] = [0, 0, 0, 0]
-    by[0] += sign * size
-    by[1] += sign * held
-    by[2] += sign
+    delta = sums.get(owners)
+    if delta is None:
+        delta = sums[owners] = [0, 0, 0, 0]
+    delta[0] += sign * size
+    delta[1] += sign * held
+    delta[2] += sign
     if inode.mode & _KIND != _DIRECTORY:
-        by[3] += sign * (size + held)
+        delta[3] += sign * (size + held)
 
 
 def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
@@ -203,40 +207,40 @@ def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
 
 
 def count_all(inodes: Iterable[Inode]) -> dict[Domain, tuple[int, int]]:
-    """Count bytes and inodes of domains afresh, as a check."""
+    """Compute the bytes and inodes per quota domain from scratch, for verification."""
     sums: Sums = {}
     for inode in inodes:
-        _weigh(sums, inode, 1)
-    return {domain: (by[0], by[2]) for domain, by in spread(sums).items()}
+        _add_usage(sums, inode, 1)
+    return {domain: (delta[0], delta[2]) for domain, delta in spread(sums).items()}
 
 
 def step(draft: Draft) -> None:
-    """Begin to count a few inodes of a shard older than quotas, if some do not count yet."""
+    """Add the next batch of uncounted inodes to the quota usage, if any remain."""
     state = draft.state
     if state.counted == ALL:
         return
     scan = draft.kv.scan(keys.inode(state.counted + 1), prefix_end(b"i"))
-    found = list(itertools.islice(scan, STEP_INODES))
+    batch = list(itertools.islice(scan, STEP_INODES))
     sums: Sums = {}
-    for _, value in found:
-        _weigh(sums, INODE.decode(value), 1)
+    for _, value in batch:
+        _add_usage(sums, INODE.decode(value), 1)
     draft.ledger.take(sums)
-    state.counted = keys.number_at(found[-1][0], 1) if len(found) == STEP_INODES else ALL
+    state.counted = keys.number_at(batch[-1][0], 1) if len(batch) == STEP_INODES else ALL
     draft.commit(changed=False)
 
 
 # --- trees ---------------------------------------------------------------------------------------
 
 
-def is_top(there: Inode | Attr, ino: int) -> bool:
-    """Tell whether an inode is the top of a tree: it may be renamed where nothing changes tree."""
-    return there.project == ino
+def is_top(inode: Inode | Attr, ino: int) -> bool:
+    """Return whether an inode is the root of a quota tree."""
+    return inode.project == ino
 
 
 def check_move(
     moved: Inode | Attr, ino: int, old_parent: Inode | Attr, new_parent: Inode | Attr
 ) -> None:
-    """Raise EXDEV when a name would go from one tree to another, or out, or in."""
+    """Raise EXDEV if a rename would cross the boundary of a quota tree."""
     if old_parent.project != new_parent.project:
         raise crossing(ino)
     if moved.project != new_parent.project and not is_top(moved, ino):
@@ -244,5 +248,5 @@ def check_move(
 
 
 def crossing(ino: int) -> FsError:
-    """Make the error that has `mv` copy."""
+    """Return the EXDEV error that makes `mv` copy across quota trees."""
     return FsError(errno.EXDEV, f"inode {ino} would change its quota tree: copy it")

@@ -1,4 +1,4 @@
-"""Commands about quotas (`limiting`); `commands` gives them on."""
+"""Shard commands for quotas, applied by `limiting` and re-exported by `commands`."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import msgspec
 from cfs.core.api.quota import Domain
 
 KEEP = -2
-"""A cap that stays as it is."""
+"""The value that leaves a quota cap unchanged."""
 
 
 class Cap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A shard's part of a domain's limits; -1: there is none, -2: as it is."""
+    """A shard's share of a domain's quota; -1 means unlimited and -2 unchanged."""
 
     domain: Domain
     bytes: int = KEEP
@@ -19,10 +19,11 @@ class Cap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SetCaps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="caps"):
-    """Set caps, not below what is used or promised; answers what is so then.
+    """Set a shard's quota caps, not below used or reserved space, and return the result.
 
-    `term` is the root leader's: of a leader before it nothing is taken from here on. `version`, if
-    given, is that of the set of limited domains. `epoch`: the shard must be held still for it.
+    `term` is the root leader's; commands from earlier leaders are refused from then on. `version`,
+    if set, is the version of the set of limited domains. If `epoch` is set, the shard must be
+    frozen for that epoch.
     """
 
     term: int
@@ -32,16 +33,16 @@ class SetCaps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="c
 
 
 class Recount(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="recount"):
-    """Ask whether all inodes count; `begin`: count them anew, a few with every entry."""
+    """Ask whether quota accounting covers all inodes; `begin` starts an incremental recount."""
 
     begin: bool
 
 
 class MarkTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="marktree"):
-    """Let a directory, and what is in it after a place in its list, belong to a tree.
+    """Assign a directory, and its entries after a cursor, to a quota tree.
 
-    Those of `was` are taken; those of others are left. Stops at the next subdirectory, which is to
-    be marked before going on.
+    Only inodes currently in tree `was` are changed. Stops at the next subdirectory, which must be
+    marked before continuing.
     """
 
     ino: int

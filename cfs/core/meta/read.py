@@ -43,7 +43,7 @@ from cfs.core.meta.records import (
 )
 
 _EXTENT_BYTES = 160
-"""What an extent weighs in a reply, beside inline bytes; an upper bound."""
+"""An upper bound on an extent's encoded size in a reply, excluding inline data."""
 
 answer = _sessions.answer
 write_lease = leases.holder
@@ -52,7 +52,7 @@ locks_of_others = file_locks.of_others
 
 
 class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """An inline chunk the packer may take; `inline_id` is the stamp of its commit, ns."""
+    """An inline chunk ready for packing; `inline_id` is its commit time in nanoseconds."""
 
     ino: int
     inline_id: int
@@ -63,7 +63,7 @@ class InlineCandidate(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
 
 class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What this shard remembers of a transaction; `hlc` is when it came to this, ns.
+    """A shard's record of a transaction; `hlc` is the time of its last change.
 
     `phase` None: only a decision is here. `decided` None: only a part is.
     """
@@ -74,27 +74,27 @@ class OpenTransaction(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     decided: bool | None
     hlc: int
     inos: tuple[int, ...] = ()
-    """Inodes that a part in doubt will change here."""
+    """The inodes of this shard that the in-doubt transaction will change."""
     token: int = 0
-    """Of a part in doubt: what its finish must name."""
+    """The token that `TxnFinish` must carry for an in-doubt transaction."""
 
 
 def inode(kv: Reader, ino: int) -> Inode | None:
-    """Give an inode record."""
+    """Return an inode record, or None."""
     value = kv.get(keys.inode(ino))
     return None if value is None else INODE.decode(value)
 
 
 def attr(kv: Reader, ino: int) -> Attr:
-    """Give attributes. Raises ENOENT."""
-    found = inode(kv, ino)
-    if found is None:
+    """Return an inode's attributes. Raises ENOENT."""
+    record = inode(kv, ino)
+    if record is None:
         raise FsError(errno.ENOENT, f"inode {ino} does not exist")
-    return found.attr(ino)
+    return record.attr(ino)
 
 
 def lookup(kv: Reader, parent: int, name: bytes) -> Entry | None:
-    """Find a name. Raises ENOENT or ENOTDIR for the directory, ENAMETOOLONG."""
+    """Look up a directory entry. Raises ENOENT or ENOTDIR for the directory, or ENAMETOOLONG."""
     _directory(kv, parent)
     if len(name) > entries.NAME_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, f"name has {len(name)} bytes")
@@ -113,28 +113,28 @@ def listing(
     _directory(kv, ino)
     position = cookie - keys.COOKIE_FIRST
     first, after = (position >> 4, position & 15) if position >= 0 else (0, -1)
-    found: list[Entry] = []
+    page: list[Entry] = []
     for key, value in kv.scan(*keys.entries_range(ino, first)):
         hash58 = keys.number_at(key, 9)
         for slot in ENTRIES.decode(value).slots:
             if hash58 == first and slot.slot <= after:
                 continue
-            if len(found) >= limit:
-                return tuple(found), False
-            found.append(_entry(kv, hash58, slot, plain=plain))
-    return tuple(found), True
+            if len(page) >= limit:
+                return tuple(page), False
+            page.append(_entry(kv, hash58, slot, plain=plain))
+    return tuple(page), True
 
 
 def layout(
     kv: Reader, ino: int, offset: int, length: int, bytes_max: int
 ) -> tuple[tuple[Extent, ...], int]:
-    """Give whole extents that overlap `[offset, offset + length)`, sealed inline bytes included.
+    """Return the whole extents that overlap `[offset, offset + length)`, with inline data.
 
-    The reply weighs about `bytes_max` at most, but for one extent that is always given. The second
-    value is how far it reaches: below `offset + length` only where the bound cut it off.
-    Raises ENOENT, Corrupt when the extents do not tile the file: some were made absent by damage.
+    The reply is limited to about `bytes_max`, but the first extent is always included. The second
+    value is the offset reached, which is below `offset + length` only if the limit applied. Raises
+    ENOENT, or Corrupt if damage has left a gap in the extents.
     """
-    found: list[Extent] = []
+    extents: list[Extent] = []
     weight = 0
     stop = min(offset + length, attr(kv, ino).size)
     reached = -1
@@ -143,17 +143,17 @@ def layout(
             break
         reached = extent.offset + extent.length
         weight += _EXTENT_BYTES + (extent.stored if extent.kind is ExtentKind.INLINE else 0)
-        if found and weight > bytes_max:
-            return tuple(found), extent.offset
-        found.append(_with_inline(kv, ino, extent))
+        if extents and weight > bytes_max:
+            return tuple(extents), extent.offset
+        extents.append(_with_inline(kv, ino, extent))
     if reached < stop and offset < stop:
         raise Corrupt(f"the extents of inode {ino} do not tile it at {max(offset, reached)}")
-    reach = found[-1].offset + found[-1].length if found else 0
-    return tuple(found), max(reach, offset + length)
+    reach = extents[-1].offset + extents[-1].length if extents else 0
+    return tuple(extents), max(reach, offset + length)
 
 
 def xattr(kv: Reader, ino: int, name: bytes) -> bytes:
-    """Give the value of an extended attribute. Raises ENOENT, ENODATA."""
+    """Return the value of an extended attribute. Raises ENOENT, ENODATA."""
     if kv.get(keys.inode(ino)) is None:
         raise FsError(errno.ENOENT, f"inode {ino} does not exist")
     value = kv.get(keys.xattr(ino, name)) if len(name) <= entries.NAME_BYTES_MAX else None
@@ -170,13 +170,13 @@ def xattr_names(kv: Reader, ino: int) -> tuple[bytes, ...]:
 
 
 def totals(kv: Reader) -> State:
-    """Give the shard's counters; treat as read-only."""
+    """Return the shard's counters; treat them as read-only."""
     value = kv.get(keys.STATE)
     return State() if value is None else STATE.decode(value)
 
 
 def locked(kv: Reader, what: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
-    """Give `(txid, coordinator)` of a transaction in doubt about an inode, or `(parent, name)`.
+    """Return `(txid, coordinator)` of an in-doubt transaction on an inode or entry, or None.
 
     A directory in which a name is in doubt is in doubt itself: its times and links will change.
     So is an inode that is still to be made: where that was decided its name shows already.
@@ -190,11 +190,11 @@ def locked(kv: Reader, what: int | tuple[int, bytes]) -> tuple[bytes, int] | Non
     for pin in locks.pins_of(kv, what):
         if not pin.stay:
             return pin.txid, pin.coordinator
-    return None if kv.get(keys.inode(what)) is not None else _maker(kv, what)
+    return None if kv.get(keys.inode(what)) is not None else _creating_transaction(kv, what)
 
 
-def _maker(kv: Reader, ino: int) -> tuple[bytes, int] | None:
-    """Give `(txid, coordinator)` of the transaction that will make an inode when it is finished."""
+def _creating_transaction(kv: Reader, ino: int) -> tuple[bytes, int] | None:
+    """Return `(txid, coordinator)` of the prepared transaction that will create an inode."""
     for key, value in kv.scan(b"t", prefix_end(b"t")):
         part = intents.INTENT.decode(value)
         if part.phase is intents.Phase.PREPARED and ino in part.inos:
@@ -208,7 +208,7 @@ def orphans(kv: Reader, after: int, limit: int) -> tuple[int, ...]:
 
 
 def sessions(kv: Reader) -> dict[int, Session]:
-    """Give every session, expired ones too."""
+    """Return all sessions, including expired ones."""
     return {
         keys.number_at(key, 1): SESSION.decode(value)
         for key, value in kv.scan(b"s", prefix_end(b"s"))
@@ -216,7 +216,7 @@ def sessions(kv: Reader) -> dict[int, Session]:
 
 
 def session(kv: Reader, session_id: int) -> Session | None:
-    """Give one session."""
+    """Return one session, or None."""
     return _sessions.find(kv, session_id)
 
 
@@ -232,13 +232,13 @@ def write_leases(kv: Reader, limit: int) -> tuple[int, ...]:
 
 def inline_candidates(kv: Reader, older_than_ns: int, limit: int) -> tuple[InlineCandidate, ...]:
     """List inline chunks committed before `older_than_ns`, oldest first."""
-    found: list[InlineCandidate] = []
+    chunks: list[InlineCandidate] = []
     for key, _ in kv.scan(b"n", keys.mark(older_than_ns, 0)):
-        if len(found) >= limit:
+        if len(chunks) >= limit:
             break
         inline_id, ino = keys.number_at(key, 1), keys.number_at(key, 9)
         inline = _inline(kv, ino, inline_id)
-        found.append(
+        chunks.append(
             InlineCandidate(
                 ino=ino,
                 inline_id=inline_id,
@@ -248,34 +248,34 @@ def inline_candidates(kv: Reader, older_than_ns: int, limit: int) -> tuple[Inlin
                 key_version=inline.key_version,
             )
         )
-    return tuple(found)
+    return tuple(chunks)
 
 
 def candidates(kv: Reader, limit: int, after: bytes = b"") -> tuple[bytes, ...]:
     """List segments that lost their last reference here, in order after `after`."""
-    found: list[bytes] = []
+    segments: list[bytes] = []
     start = b"z" + after + b"\0" if after else b"z"
     for key, _ in kv.scan(start, prefix_end(b"z")):
-        if len(found) >= limit:
+        if len(segments) >= limit:
             break
-        found.append(key[1:])
-    return tuple(found)
+        segments.append(key[1:])
+    return tuple(segments)
 
 
 def condemned(kv: Reader) -> dict[bytes, int]:
-    """Give every condemned segment and its round."""
+    """Return the segments condemned by garbage collection, each with its round."""
     return {
         key[1:]: CONDEMNATION.decode(value).round for key, value in kv.scan(b"c", prefix_end(b"c"))
     }
 
 
 def standing(kv: Reader, number: int) -> int:
-    """Count the segments a round condemns."""
+    """Count the segments that a garbage collection round condemns."""
     return collection.standing(kv, number).count
 
 
 def is_deleted(kv: Reader, segment: bytes) -> bool:
-    """Tell whether a segment is refused for ever."""
+    """Return whether a segment is recorded as permanently deleted."""
     return collection.is_deleted(kv, segment)
 
 
@@ -304,24 +304,24 @@ def referrers(kv: Reader, segment: bytes) -> Iterator[tuple[int, Extent]]:
 
 def _kept_extents(kv: Reader, ino: int) -> Iterator[Extent]:
     """Yield the extents of every page of a file that only snapshots show."""
-    for found, value in pages.kept(kv, ino):
+    for key, value in pages.kept(kv, ino):
         tiles: list[Extent] = []
-        pages.decode_into(tiles, keys.number_at(keys.of_version(found)[0], 9), value)
+        pages.decode_into(tiles, keys.number_at(keys.of_version(key)[0], 9), value)
         yield from tiles
 
 
 def distinct_live(kv: Reader, segment: bytes) -> int:
-    """Sum the sealed bytes of a segment's chunks that extents refer to, each chunk once."""
+    """Sum the stored sizes of a segment's referenced chunks, counting each once."""
     return sum({e.at: e.stored for _, e in referrers(kv, segment)}.values())
 
 
 def open_transactions(kv: Reader) -> tuple[OpenTransaction, ...]:
-    """List everything remembered of transactions: parts in doubt or finished, and decisions."""
-    found: dict[bytes, OpenTransaction] = {}
+    """List the transactions on record: in doubt, finished or decided."""
+    by_txid: dict[bytes, OpenTransaction] = {}
     for key, value in kv.scan(b"t", prefix_end(b"t")):
         part = intents.INTENT.decode(value)
         in_doubt = part.phase is intents.Phase.PREPARED
-        found[key[1:]] = OpenTransaction(
+        by_txid[key[1:]] = OpenTransaction(
             txid=key[1:],
             phase=part.phase,
             coordinator=part.coordinator,
@@ -332,8 +332,8 @@ def open_transactions(kv: Reader) -> tuple[OpenTransaction, ...]:
         )
     for key, value in kv.scan(b"T", prefix_end(b"T")):
         decision = intents.DECISION.decode(value)
-        part_here = found.get(key[1:])
-        found[key[1:]] = OpenTransaction(
+        part_here = by_txid.get(key[1:])
+        by_txid[key[1:]] = OpenTransaction(
             txid=key[1:],
             phase=None if part_here is None else part_here.phase,
             coordinator=decision.coordinator,
@@ -342,34 +342,34 @@ def open_transactions(kv: Reader) -> tuple[OpenTransaction, ...]:
             inos=() if part_here is None else part_here.inos,
             token=0 if part_here is None else part_here.token,
         )
-    return tuple(found.values())
+    return tuple(by_txid.values())
 
 
 def _directory(kv: Reader, ino: int) -> Inode:
-    found = inode(kv, ino)
-    if found is None:
+    record = inode(kv, ino)
+    if record is None:
         raise FsError(errno.ENOENT, f"inode {ino} does not exist")
-    if not stat.S_ISDIR(found.mode):
+    if not stat.S_ISDIR(record.mode):
         raise FsError(errno.ENOTDIR, f"inode {ino} is not a directory")
-    return found
+    return record
 
 
 def _entry(kv: Reader, hash58: int, slot: Slot, *, plain: bool = False) -> Entry:
-    found = None if plain else inode(kv, slot.ino)
+    record = None if plain else inode(kv, slot.ino)
     return Entry(
         name=slot.name,
         ino=slot.ino,
         kind=slot.kind,
         cookie=keys.cookie(hash58, slot.slot),
-        attr=None if found is None else found.attr(slot.ino),
+        attr=None if record is None else record.attr(slot.ino),
     )
 
 
 def _with_inline(kv: Reader, ino: int, extent: Extent) -> Extent:
     if extent.kind is not ExtentKind.INLINE:
         return extent
-    sealed = _inline(kv, ino, extent.inline_id).sealed
-    return msgspec.structs.replace(extent, inline=sealed)
+    ciphertext = _inline(kv, ino, extent.inline_id).sealed
+    return msgspec.structs.replace(extent, inline=ciphertext)
 
 
 def _inline(kv: Reader, ino: int, inline_id: int) -> Inline:
@@ -380,7 +380,7 @@ def _inline(kv: Reader, ino: int, inline_id: int) -> Inline:
 
 
 def _numbers(kv: Reader, kind: bytes, after: int, limit: int) -> Iterator[int]:
-    for given, (key, _) in enumerate(kv.scan(kind + keys.u64(after + 1), prefix_end(kind))):
-        if given >= limit:
+    for count, (key, _) in enumerate(kv.scan(kind + keys.u64(after + 1), prefix_end(kind))):
+        if count >= limit:
             return
         yield keys.number_at(key, 1)

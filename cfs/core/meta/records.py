@@ -1,4 +1,4 @@
-"""Records of a shard: what each value holds, byte for byte.
+"""The stored record formats of a metadata shard.
 
     byte 0      version of the record (1)
     bytes 1..4  since, u32 big endian: the shard's history epoch when this version became current
@@ -30,7 +30,7 @@ RecordT = TypeVar("RecordT")
 
 
 class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """All of `Attr` but its number, and what only the shard knows.
+    """A stored inode: the fields of `Attr` except the number, plus shard-internal ones.
 
     A directory's `size` is the number of its entries, its `nlink` 2 and one per subdirectory.
     """
@@ -53,24 +53,26 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     target: bytes = b""
     project: int = 0
     flags: int = 0
-    """Bits; see `links`."""
+    """Inode flag bits; see `links` and `cfs.core.api.annex`."""
     hlc: int = 0
     """Hybrid logical stamp of the last change."""
     doomed: int = 0
-    """Pages that start in `[size, doomed)` are no part of the file, but still allocated; see
-    `trimming`."""
+    """The end of the truncated range whose pages are still allocated; see `trimming`.
+
+    Pages that start in `[size, doomed)` are not part of the file.
+    """
     acl: bytes = b""
     default_acl: bytes = b""
-    """Access lists; see `acl`."""
+    """The stored access ACL and default ACL; see `acl`."""
     trashed: int = 0
-    """Stamp of its record in the trash; 0: it is not there."""
+    """The timestamp of the inode's trash entry, or 0 if it is not in the trash."""
     charged: int = 0
-    """A file: the size it was promised room for; see `quota`."""
+    """The file size up to which quota is reserved; see `quota`."""
     protection: Annotated[Protection | None, levels.Since(4)] = None
-    """See `protection`."""
+    """The inode's chattr flags, retention and legal hold; see `protection`."""
 
     def attr(self, ino: int) -> Attr:
-        """Show the inode as `stat` does."""
+        """Return the inode's attributes as `stat` shows them."""
         return Attr(
             ino=ino,
             mode=self.mode,
@@ -98,7 +100,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Slot(msgspec.Struct, frozen=True, array_like=True):
-    """A name in its place among those of the same hash; places are never moved."""
+    """A directory entry with its fixed slot number among entries of the same name hash."""
 
     slot: int
     name: bytes
@@ -107,13 +109,13 @@ class Slot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Entries(msgspec.Struct, frozen=True, array_like=True):
-    """The names of one hash, by slot."""
+    """The directory entries that share one name hash, sorted by slot."""
 
     slots: tuple[Slot, ...]
 
 
 class SegmentRef(msgspec.Struct, frozen=True, array_like=True):
-    """A segment as the tiles of a page refer to it, by its index."""
+    """An item of a page's segment table, to which its extents refer by index."""
 
     segment: bytes
     data: int
@@ -144,7 +146,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Inline(msgspec.Struct, frozen=True, array_like=True):
-    """A sealed chunk kept in the shard."""
+    """An encrypted chunk stored inline in the shard."""
 
     sealed: bytes
     chunk_id: bytes
@@ -162,7 +164,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Count(msgspec.Struct, frozen=True, array_like=True):
-    """Extents of one bucket that refer to one segment."""
+    """The number of extents in one 64 MiB file range that refer to one segment."""
 
     extents: int
 
@@ -181,17 +183,17 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     opened_hlc: int
     applied: int
     acked: int
-    """Answers below are forgotten."""
+    """The sequence number below which stored replies have been discarded."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):
-    """Who holds a WRITE lease."""
+    """The session that holds a WRITE lease."""
 
     session: int
 
 
 class Range(msgspec.Struct, frozen=True, array_like=True):
-    """A locked range, both ends in it; see `LockKind`."""
+    """An inclusive locked byte range; see `LockKind`."""
 
     start: int
     end: int
@@ -200,13 +202,13 @@ class Range(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ranges(msgspec.Struct, frozen=True, array_like=True):
-    """What one owner has locked of a file, in order, disjoint."""
+    """One owner's locked ranges in a file, sorted and disjoint."""
 
     ranges: tuple[Range, ...]
 
 
 class Present(msgspec.Struct, frozen=True, array_like=True):
-    """A record whose key says it all; `hlc` is when it came."""
+    """A marker record whose key carries the information; `hlc` is its creation time."""
 
     hlc: int
 
@@ -234,7 +236,7 @@ class Pins(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Condemnation(msgspec.Struct, frozen=True, array_like=True):
-    """The round that condemned a segment."""
+    """The garbage collection round that condemned a segment."""
 
     round: int
 
@@ -246,7 +248,7 @@ class Deleted(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trim(msgspec.Struct, frozen=True, array_like=True):
-    """Versions that ended below `end` are looked through for a deleted snapshot, `after` a key."""
+    """The cursor for cleaning up a deleted snapshot's versions that ended before `end`."""
 
     end: int
     after: bytes
@@ -258,75 +260,75 @@ class LocalSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     LEVEL: ClassVar[int] = levels.SITE_CONTROLS
 
     numbers: tuple[int, ...] = ()
-    """Oldest first."""
+    """The numbers of the local snapshots, oldest first."""
     highest: int = 0
-    """The highest number that was ever taken or dropped."""
+    """The highest local snapshot number ever taken or dropped."""
 
 
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
-    """The last name of what lies in the trash, and the directory it was in."""
+    """The last name and parent directory of an inode in the trash."""
 
     parent: int
     name: bytes
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a tree, user or group uses in this shard, and its part of the limits (-1: none)."""
+    """The usage of a tree, user or group in this shard, and its caps (-1 means unlimited)."""
 
     bytes: int = 0
     inodes: int = 0
     held: int = 0
-    """Bytes promised to files beyond their size."""
+    """The bytes reserved for files beyond their size."""
     promised: int = 0
-    """Inodes promised to transactions."""
+    """The inodes reserved for prepared transactions."""
     cap_bytes: int = -1
     cap_inodes: int = -1
     share_bytes: int = -1
     share_inodes: int = -1
-    """What the caps were meant to be while more is used: they follow it down. Else -1."""
+    """The targets to which the caps shrink as excess usage falls; -1 if already reached."""
 
 
 class State(msgspec.Struct, array_like=True, kw_only=True):
     """The shard's own counters; the only record changed in place, by the draft that owns it."""
 
     serial: int = 0
-    """Last inode serial given."""
+    """The last inode serial number allocated."""
     epoch: int = 0
-    """History epoch: what `since` of new versions is."""
+    """The current snapshot epoch, stored as `since` in new record versions."""
     hlc: int = 0
     """Hybrid logical clock, nanoseconds; never goes back, no two operations share a stamp."""
     inodes: int = 0
     logical_bytes: int = 0
     inline_bytes: int = 0
     locks: int = 0
-    """Names and inodes locked, directories pinned, the rename lock: 0 spares every look."""
+    """The number of transaction locks and pins; lock checks are skipped while it is 0."""
     condemned: int = 0
     deleted: int = 0
-    """Ranges of deleted segments."""
+    """The number of stored ranges of deleted segments."""
     round_closed: int = 0
-    """Highest round withdrawn or collected; rounds follow one another."""
+    """The highest closed garbage collection round; rounds are sequential."""
     changes: int = 0
-    """Operations that took effect."""
+    """The number of operations that have taken effect."""
     doomed: int = 0
-    """Files with doomed pages; while there are any, every entry trims some."""
+    """The number of files with pages awaiting trimming; each log entry trims a few pages."""
     file_locks: int = 0
-    """Owners with locks on files, once a file: 0 spares every look."""
+    """The number of (file, owner) lock records; lock scans are skipped while it is 0."""
     snapshots: tuple[int, ...] = ()
     """Epochs of the snapshots, oldest first; see `versions`."""
     versions: int = 0
-    """Values kept for snapshots."""
+    """The number of old record versions kept for snapshots."""
     trims: int = 0
     """Deleted snapshots that are still to be trimmed."""
     trash_s: int = 0
-    """How long what loses its last name stays in the trash; 0: it goes at once."""
+    """The trash retention time in seconds; 0 means that the trash is disabled."""
     trashed: int = 0
     """Inodes in the trash."""
     counted: int = 0
     """Inodes up to this number count in their quotas."""
     limits: int = 0
-    """Version of the set of what is limited; 0: nothing ever was."""
+    """The version of the set of quota domains; 0 if none ever existed."""
     quota_term: int = 0
-    """Term of the root group whose leader last set caps; of older ones none is taken."""
+    """The term of the last root leader to set quota caps; older terms are refused."""
     key_floor: Annotated[int, levels.Since(2)] = 0
     """Extents of volume keys below this version are refused."""
 
@@ -340,11 +342,11 @@ class Codec(Generic[RecordT]):
         self._pack: Callable[[RecordT], bytes] = self._first
 
     def encode(self, record: RecordT, since: int) -> bytes:
-        """Give the stored value; `since` is the shard's history epoch."""
+        """Encode a record for storage; `since` is the shard's snapshot epoch."""
         return b"\x01" + since.to_bytes(4, "big") + self._pack(record)
 
     def _first(self, record: RecordT) -> bytes:
-        """Encode the first record, and know how from then on: looking costs milliseconds."""
+        """Build the encoder on first use, since that takes milliseconds, and encode a record."""
         self._pack = levels.packer(self._type)
         return self._pack(record)
 
@@ -359,7 +361,7 @@ class Codec(Generic[RecordT]):
 
 
 def since_of(value: bytes) -> int:
-    """Give the history epoch at which a stored value became current."""
+    """Return the snapshot epoch at which a stored value became current."""
     return int.from_bytes(value[1:HEAD_BYTES], "big")
 
 

@@ -1,10 +1,9 @@
-"""Relocation: chunks are read from another segment, without any change a reader could notice.
+"""Relocation: pointing extents at copies of their chunks in other segments.
 
-For whoever rewrites a segment: under another erasure profile, or without its dead chunks. Only
-where the data is changes: size, times and versions stay, in what snapshots show too. What no longer
-refers to the old segment is passed over. One command looks at `REFERENCES_MAX` reverse references;
-it says whether there are more, and the next one goes on, for what was relocated is no reference any
-more.
+Used when a segment is rewritten under another erasure profile or without its dead chunks. Only the
+data's location changes; size, times and versions stay, in snapshots too. Extents that no longer
+refer to the old segment are skipped. One command processes `REFERENCES_MAX` reverse references and
+returns a cursor for the next.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from cfs.core.meta.records import since_of
 from cfs.core.meta.results import Relocated
 
 REFERENCES_MAX = 64
-"""Buckets of 64 MiB of a file: each may be a thousand tiles to load and store."""
+"""The most 64 MiB file ranges per command; each may have a thousand extents to rewrite."""
 
 
 def relocate(draft: Draft, command: Relocate) -> Relocated:
@@ -39,20 +38,20 @@ def relocate(draft: Draft, command: Relocate) -> Relocated:
     start, end = keys.references_range(command.segment)
     if command.after:
         start = command.after + b"\0"
-    found = [key for key, _ in islice(draft.scan(start, end), REFERENCES_MAX)]
+    batch = [key for key, _ in islice(draft.scan(start, end), REFERENCES_MAX)]
     replaced = 0
-    for key in found:
+    for key in batch:
         ino = keys.number_at(key, 17)
         bucket = int.from_bytes(key[25:], "big")
         replaced += _relocate_in(draft, command.segment, refs, ino, bucket)
-    after = found[-1] if len(found) == REFERENCES_MAX else b""
+    after = batch[-1] if len(batch) == REFERENCES_MAX else b""
     return Relocated(replaced=replaced, after=after)
 
 
 def _relocate_in(
     draft: Draft, segment: bytes, refs: dict[bytes, ChunkRef], ino: int, bucket: int
 ) -> int:
-    """Switch the tiles of one bucket of a file, or of what snapshots show of it; give how many."""
+    """Relocate the live or snapshot extents in one bucket of a file; return their number."""
     change = functools.partial(_changed, segment, refs)
     if bucket & keys.KEPT:
         return _relocate_kept(draft, ino, bucket & ~keys.KEPT, change)
@@ -64,9 +63,9 @@ def _relocate_in(
 def _relocate_kept(draft: Draft, ino: int, bucket: int, change: Callable[[Extent], Extent]) -> int:
     stop = (bucket + 1) << keys.BUCKET_SHIFT
     count = 0
-    for found, value in list(pages.kept(draft, ino, 0, stop)):
+    for key, value in list(pages.kept(draft, ino, 0, stop)):
         before: list[Extent] = []
-        pages.decode_into(before, keys.number_at(keys.of_version(found)[0], 9), value)
+        pages.decode_into(before, keys.number_at(keys.of_version(key)[0], 9), value)
         after = [change(t) if t.offset >> keys.BUCKET_SHIFT == bucket else t for t in before]
         for old, new in zip(before, after, strict=True):
             if new is not old:
@@ -74,7 +73,7 @@ def _relocate_kept(draft: Draft, ino: int, bucket: int, change: Callable[[Extent
                 draft.refer(old.segment, ino, keys.KEPT | bucket, -1)
                 draft.refer(new.segment, ino, keys.KEPT | bucket, 1)
         if after != before:
-            draft.put(found, pages.encode(after, since_of(value)))
+            draft.put(key, pages.encode(after, since_of(value)))
     return count
 
 

@@ -1,11 +1,11 @@
-"""Resealing: chunks of an older volume key are found, and give way to the same bytes sealed anew.
+"""Re-encryption: finding chunks under old volume keys and replacing them.
 
-Whoever has the keys asks for pages with such chunks (`Old`), live ones and those that only
-snapshots show, seals their bytes with the key in force, and has the pages refer to that (`Reseal`):
-nothing a reader could notice changes. What was kept inline moves to segments on the way.
+A worker with the keys asks for the live and snapshot pages with such chunks (`Old`), encrypts their
+data with the current key, and points the pages at the result (`Reseal`). Readers see no change.
+Inline data moves to segments in the process.
 
-From `RetireKeys` on no new extent of an older key is taken. So if nothing is found after that, in
-any shard, nothing needs those keys, nor ever will.
+After `RetireKeys`, new extents under older keys are refused. If a scan of every shard then finds
+none, those keys will never be needed again.
 """
 
 from __future__ import annotations
@@ -28,54 +28,54 @@ from cfs.core.meta.records import INLINE, since_of
 from cfs.core.meta.results import Done, Resealed
 
 LOOKED_AT_MAX = 512
-"""Pages of one answer: some 50 us each in the leader's loop."""
+"""The most pages scanned per reply; each costs the leader about 50 us."""
 FOUND_BYTES_MAX = 4 << 20
-"""Plain bytes of the chunks of one answer, but for one page that is always given."""
+"""The plaintext size at which a reply ends; one page is always included."""
 PAGES_MAX = 64
-"""Of one command: each may have 64 extents."""
+"""The most pages per re-encryption command; each may have 64 extents."""
 
 
 class Old(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="old"):
-    """Ask for pages, after the one with key `after`, with chunks of a key version below `below`."""
+    """Ask for the extent pages after key `after` that use a key version below `below`."""
 
     below: int
     after: bytes = b""
 
 
 class OldPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A page, and its extents of older keys; those that are inline with their sealed bytes."""
+    """A page's extents that use old volume keys, including their inline ciphertext."""
 
     key: bytes
     extents: tuple[Extent, ...]
 
 
 class OldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The answer; go on after `after` unless that is empty."""
+    """A batch of pages that use old volume keys, and the next cursor (empty at the end)."""
 
     pages: tuple[OldPage, ...]
     after: bytes = b""
 
 
-def old_pages(kv: Reader, asked: Old) -> OldReply:
-    """Answer `Old`."""
-    found: list[OldPage] = []
+def old_pages(kv: Reader, query: Old) -> OldReply:
+    """Return the next batch of extent pages that use old volume keys."""
+    matches: list[OldPage] = []
     size = 0
-    for number, (key, value) in enumerate(_pages(kv, asked.after)):
+    for number, (key, value) in enumerate(_pages(kv, query.after)):
         tiles: list[Extent] = []
         ino, offset = keys.page_position(key)
         if value:  # else the page did not exist in a local snapshot
             pages.decode_into(tiles, offset, value)
-        old = [t for t in tiles if t.kind is not ExtentKind.HOLE and t.key_version < asked.below]
+        old = [t for t in tiles if t.kind is not ExtentKind.HOLE and t.key_version < query.below]
         if old:
-            found.append(OldPage(key=key, extents=tuple(_with_bytes(kv, ino, t) for t in old)))
+            matches.append(OldPage(key=key, extents=tuple(_with_bytes(kv, ino, t) for t in old)))
             size += sum(tile.raw for tile in old)
-        if size >= FOUND_BYTES_MAX or number + 1 >= LOOKED_AT_MAX or len(found) >= PAGES_MAX:
-            return OldReply(pages=tuple(found), after=key)
-    return OldReply(pages=tuple(found))
+        if size >= FOUND_BYTES_MAX or number + 1 >= LOOKED_AT_MAX or len(matches) >= PAGES_MAX:
+            return OldReply(pages=tuple(matches), after=key)
+    return OldReply(pages=tuple(matches))
 
 
 def reseal(draft: Draft, command: Reseal) -> Resealed:
-    """Apply `Reseal`. Raises Condemned (a new segment), EINVAL (an impossible reference)."""
+    """Point pages at re-encrypted chunks. Raises Condemned, or EINVAL for an invalid reference."""
     refs = dict(command.chunks)
     for ref in refs.values():
         _check(ref)
@@ -99,18 +99,18 @@ def reseal(draft: Draft, command: Reseal) -> Resealed:
         if key[:1] == b"e":
             replaced += pages.repack(draft, *keys.page_position(key), change)
         elif key.startswith(keys.KEPT_PAGES):
-            replaced += _reseal_kept(draft, key, change)
+            replaced += _reencrypt_kept(draft, key, change)
     return Resealed(replaced=replaced)
 
 
 def retire_keys(draft: Draft, command: RetireKeys) -> Done:
-    """Apply `RetireKeys`."""
+    """Raise the minimum volume key version accepted for new extents (`RetireKeys`)."""
     draft.state.key_floor = max(draft.state.key_floor, command.below)
     return Done()
 
 
 def check_keys(draft: Draft, new: tuple[Extent, ...] | list[Extent]) -> None:
-    """Raise Condemned for extents of a retired key: they are to be sealed and sent again."""
+    """Raise Condemned for extents under a retired key, so that the client re-encrypts them."""
     floor = draft.state.key_floor
     if not floor:
         return
@@ -122,8 +122,8 @@ def check_keys(draft: Draft, new: tuple[Extent, ...] | list[Extent]) -> None:
         )
 
 
-def _reseal_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -> int:
-    """Replace tiles of a page that only snapshots show."""
+def _reencrypt_kept(draft: Draft, key: bytes, change: Callable[[Extent], Extent]) -> int:
+    """Replace the extents of a page that only snapshots use."""
     value = draft.get(key)
     assert value is not None
     ino, offset = keys.page_position(key)
@@ -173,4 +173,4 @@ def _check(ref: ChunkRef) -> None:
         or ref.stored <= 0
         or ref.at + ref.stored > ref.segment_length
     ):
-        raise FsError(errno.EINVAL, "a chunk that was sealed anew lies outside its segment")
+        raise FsError(errno.EINVAL, "a re-encrypted chunk lies outside its segment")

@@ -22,32 +22,32 @@ class Failed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="fa
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="done"):
-    """It is so now, whether it was before or not."""
+    """The command succeeded, or its effect was already in place."""
 
 
 class Opened(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="opened"):
-    """`expired`: the session had been expired (its WRITE leases are gone)."""
+    """The result of opening a session; `expired` means that it lost its WRITE leases."""
 
     applied_seq: int
     expired: bool
     leases: tuple[int, ...]
-    """Inodes on which it holds WRITE."""
+    """The inodes on which the session holds WRITE leases."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="refused"):
-    """The answer that stands under the operation's number."""
+    """The reply on record for the refused operation's sequence number."""
 
     answer: OpResult
 
 
 class Reclaimed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reclaimed"):
-    """`done`: the inode is gone."""
+    """The result of a reclaim or recount step; `done` means that no work remains."""
 
     done: bool
 
 
 class Emptied(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emptied"):
-    """The inodes that are orphans now."""
+    """The inodes purged from the trash, which are now orphans."""
 
     inos: tuple[int, ...]
 
@@ -59,7 +59,7 @@ class Packed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="pa
 
 
 class Shown(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="shown"):
-    """`left`: there may be more that is staged."""
+    """The result of processing staged records; `left` means that more may remain."""
 
     left: bool
 
@@ -72,26 +72,26 @@ class Scanned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="s
 
 
 class Relocated(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="relocated"):
-    """How many extents refer to other segments now; `after`: go on there, empty at the end."""
+    """The number of relocated extents, and the next cursor (empty at the end)."""
 
     replaced: int
     after: bytes = b""
 
 
 class Resealed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="resealed"):
-    """How many extents refer to chunks that were sealed anew."""
+    """The number of extents that now refer to re-encrypted chunks."""
 
     replaced: int
 
 
 class Condemned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="condemned"):
-    """For each segment its extents here; -1: not condemned, another round stands or this ended."""
+    """Each segment's reference count; -1 if another round holds it or this one has ended."""
 
     live: tuple[int, ...]
 
 
 class Stands(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stands"):
-    """How many segments the round condemns."""
+    """The number of segments that a garbage collection round condemns."""
 
     count: int
 
@@ -103,14 +103,14 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="gone
 
 
 class Prepared(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="prepared"):
-    """Locked. For each step the inode it makes, else 0; `token` names this preparation."""
+    """A prepared transaction: the inode that each step creates (or 0), and its token."""
 
     inos: tuple[int, ...]
     token: int = 0
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="decided"):
-    """The decision, made now or before; `error` says why a wish to commit was not fulfilled.
+    """A transaction's outcome; `error` explains why a requested commit was aborted.
 
     `attrs` and `inos` are of the coordinator's own part, when it was finished in this entry.
     """
@@ -122,13 +122,13 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="d
 
 
 class Finished(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="finished"):
-    """For each step of a committed part the inode it changed; empty when finished before."""
+    """The inode that each committed step changed; empty if the part was already finished."""
 
     attrs: tuple[Attr | None, ...] = ()
 
 
 class CappedRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a domain uses in a shard and is promised, and its caps there."""
+    """A quota domain's usage, reservations and caps in one shard."""
 
     domain: Domain
     bytes: int
@@ -140,13 +140,13 @@ class CappedRow(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Capped(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="capped"):
-    """How it is now, in the order of the caps."""
+    """The resulting quota state, in the order of the requested caps."""
 
     rows: tuple[CappedRow, ...]
 
 
 class Marked(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="marked"):
-    """How many inodes were marked; `ino`, if any, is to be marked next, before going on there."""
+    """The progress of assigning inodes to a quota tree; `ino`, if set, must be marked next."""
 
     marked: int
     end: bool
@@ -182,12 +182,12 @@ _decode: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 
 
 def encode_result(result: Result) -> bytes:
-    """Give the bytes of one result."""
+    """Encode a command result."""
     return _encode(result)
 
 
 def decode_result(result: bytes) -> Result:
-    """Read one result. Raises `Malformed`."""
+    """Decode a command result. Raises `Malformed`."""
     try:
         return _decode.decode(result)
     except UNREADABLE as error:

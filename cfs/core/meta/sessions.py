@@ -1,14 +1,19 @@
-"""Sessions: numbered operations, each exactly once, and the answers kept for a repeat.
+"""Client sessions: exactly-once numbered operations, with replies stored for retries.
 
-An operation applies when its number has no answer yet and is not below what the client says it has
-seen (`acked`); one that has an answer is answered as it was. Numbers may come out of order: a
-flush that a recall waits for must not queue behind an operation that waits for a recall, so a
-client sends independent operations side by side. A retryable refusal (a lock, a lease still held)
-is no answer: it is not recorded, the number stays open, and what follows in the same request is
-refused alike. In a *chained* request everything behind the first refusal that is an answer is
-refused with EIO (`SKIPPED`), and the client decides which of these to send again. Expiry takes the
-WRITE leases and file locks and refuses operations until the session opens again; numbers and
-answers stay, so that a client that returns repeats what it does not know the fate of.
+An operation is applied if its number has no stored reply and is not below the client's
+acknowledgement (`acked`). A retry gets the stored reply. Numbers may arrive out of order: a flush
+that a recall waits for must not queue behind an operation that waits for a recall, so a client
+sends independent operations in parallel.
+
+A retryable refusal (a lock, or a lease still held) is not stored. Its number stays open, and the
+rest of the request is refused in the same way. In a *chained* request, everything after the first
+stored failure fails with EIO (`SKIPPED`), and the client decides what to resend.
+
+Expiry revokes WRITE leases and file locks and refuses operations until the session reopens. Numbers
+and replies are kept, so a returning client can retry operations whose outcome it does not know.
+
+A stored reply includes the text of its error, which therefore counts in the state digest. Do not
+reword the error messages of client operations: replicas that run different releases would diverge.
 """
 
 from __future__ import annotations
@@ -47,7 +52,7 @@ from cfs.core.meta.records import SESSION, Codec, Session
 from cfs.core.meta.results import Done, Opened, Refused
 
 ANSWERS_MAX = 1 << 14
-"""Answers kept a session; a client that never says what it has seen loses the oldest."""
+"""The most replies stored per session; unacknowledged ones beyond it are dropped."""
 
 ANSWER = Codec(OpResult)
 SKIPPED = FsError(errno.EIO, "an operation before it failed").to_wire()
@@ -55,13 +60,13 @@ SKIPPED = FsError(errno.EIO, "an operation before it failed").to_wire()
 
 
 def find(kv: Reader, session: int) -> Session | None:
-    """Give a session."""
+    """Return a session's record, or None."""
     value = kv.get(keys.session(session))
     return None if value is None else SESSION.decode(value)
 
 
 def answer(kv: Reader, session: int, seq: int) -> OpResult | None:
-    """Give the recorded answer to an operation."""
+    """Return the stored reply to an operation, or None."""
     value = kv.get(keys.answer(session, seq))
     return None if value is None else ANSWER.decode(value)
 
@@ -77,12 +82,12 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
     broken = False
     for seq, op in enumerate(command.ops, command.first_seq):
         if seq < session.acked:
-            results.append(_seen(command.session, seq))
+            results.append(_already_acked(command.session, seq))
             continue
-        kept = answer(draft, command.session, seq) if seq <= session.applied else None
-        if kept is not None:
-            results.append(kept)
-            broken = broken or kept.error is not None
+        stored = answer(draft, command.session, seq) if seq <= session.applied else None
+        if stored is not None:
+            results.append(stored)
+            broken = broken or stored.error is not None
             continue
         if broken and command.chained:
             result = OpResult(error=SKIPPED)
@@ -112,7 +117,7 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
 
 
 def is_open(kv: Reader, session_id: int, seq: int) -> bool:
-    """Tell whether an operation's number may still be answered for the first time."""
+    """Return whether a sequence number is still open: neither answered nor acknowledged."""
     session = find(kv, session_id)
     return session is not None and seq >= session.acked and answer(kv, session_id, seq) is None
 
@@ -129,15 +134,15 @@ def record(draft: Draft, session_id: int, seq: int, result: OpResult) -> None:
 
 
 def refuse(draft: Draft, command: Refuse) -> Refused:
-    """Apply `Refuse`."""
+    """Store a refusal as an operation's reply, unless it already has a reply."""
     if is_open(draft, command.session, command.seq):
         record(draft, command.session, command.seq, command.answer)
-    kept = answer(draft, command.session, command.seq)
-    return Refused(answer=kept or _seen(command.session, command.seq))
+    stored = answer(draft, command.session, command.seq)
+    return Refused(answer=stored or _already_acked(command.session, command.seq))
 
 
 def drop_leases(draft: Draft, command: DropLeases) -> Done:
-    """Apply `DropLeases`."""
+    """Revoke the listed WRITE leases if the session still holds them."""
     for ino in command.inos:
         if leases.holder(draft, ino) == command.session:
             leases.revoke(draft, command.session, ino)
@@ -175,8 +180,8 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
     key = keys.answer(session, seq)
     since = draft.state.epoch
     try:
-        made = OPERATIONS[type(op)].apply(draft, session, op)
-        result = OpResult(ino=made) if isinstance(made, int) else OpResult(attrs=made)
+        outcome = OPERATIONS[type(op)].apply(draft, session, op)
+        result = OpResult(ino=outcome) if isinstance(outcome, int) else OpResult(attrs=outcome)
         draft.put(key, ANSWER.encode(result, since))
         draft.ledger.enforced = True
         draft.commit()
@@ -196,6 +201,6 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
     return result
 
 
-def _seen(session: int, seq: int) -> OpResult:
-    gone = Malformed(f"operation {seq} of session {session} was answered and the answer seen")
-    return OpResult(error=gone.to_wire())
+def _already_acked(session: int, seq: int) -> OpResult:
+    error = Malformed(f"the reply to operation {seq} of session {session} was already acknowledged")
+    return OpResult(error=error.to_wire())

@@ -87,22 +87,22 @@ ROOT_MODE = stat.S_IFDIR | 0o755
 
 
 class Shard:
-    """The machine of one shard; see `cfs.core.machine.StateMachine`."""
+    """The state machine of one metadata shard; see `cfs.core.machine.StateMachine`."""
 
     def __init__(self, site: int, shard: int) -> None:
         self.site = site
         self.shard = shard
 
     def apply(self, kv: Writer, index: int, command: bytes) -> list[Any]:
-        """Apply one entry and give a result a command."""
+        """Apply one log entry and return one result per command."""
         batch = readable(decode_batch, command, index)
         draft = Draft(kv, self.site, self.shard, batch.time_ns)
         results: list[Any] = []
-        for one in batch.commands:
-            if type(one) is ClientOps:
-                results.append(sessions.run(draft, one))
+        for item in batch.commands:
+            if type(item) is ClientOps:
+                results.append(sessions.run(draft, item))
             else:
-                results.append(_run(draft, one))
+                results.append(_run(draft, item))
         if not mirror.follows(kv):
             trimming.step(draft)
             quota.step(draft)
@@ -114,7 +114,7 @@ class Shard:
 def init(draft: Draft, command: InitShard) -> Done:
     """Apply `InitShard`."""
     if not draft.state.inodes and not draft.state.serial:
-        draft.state.counted = quota.ALL  # as they are made
+        draft.state.counted = quota.ALL  # a new shard counts inodes as they are created
     if draft.is_local(ROOT_INO):
         draft.state.serial = max(draft.state.serial, serial_of(ROOT_INO))
         if command.root and draft.find(ROOT_INO) is None:

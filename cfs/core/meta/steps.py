@@ -5,7 +5,7 @@ locks a step needs; `release` drops them; `apply` makes the change, which the lo
 possible. What each holds:
 
     Attach, Detach   the name; a pin on the directory
-    MakeInode        room in its quotas: its number is unknown to anyone
+    MakeInode        a quota reservation only, since its number is not visible yet
     Adjust           the inode
     Empty            the inode, shut: no entry comes in
     Stay             a pin on the directory and on its parent
@@ -28,7 +28,10 @@ from cfs.core.meta.renaming import check_kinds
 
 
 def check(draft: Draft, step: Step) -> None:
-    """Raise the step's errno, `Locked`, or `Unavailable` when what it expects has changed."""
+    """Validate a transaction step.
+
+    Raises its errno, `Locked`, or `Unavailable` if the expected state has changed.
+    """
     match step:
         case Attach():
             _check_attach(draft, step)
@@ -52,7 +55,7 @@ def check(draft: Draft, step: Step) -> None:
 
 
 def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
-    """Take the step's locks; give the number of the inode it will make, else 0."""
+    """Take a transaction step's locks; return the inode number it will create, or 0."""
     lock = Lock(txid, coordinator)
     match step:
         case Attach() | Detach():
@@ -75,7 +78,7 @@ def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
 
 
 def release(draft: Draft, txid: bytes, step: Step) -> None:
-    """Drop what `hold` took."""
+    """Release a transaction step's locks and quota reservation."""
     match step:
         case Attach() | Detach():
             locks.drop(draft, keys.name_lock(step.parent, step.name), txid)
@@ -92,8 +95,8 @@ def release(draft: Draft, txid: bytes, step: Step) -> None:
             assert_never(step)
 
 
-def apply(draft: Draft, step: Step, made: int) -> int | None:
-    """Make the step's change and give the inode it changed."""
+def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
+    """Apply a transaction step and return the number of the inode that it changed."""
     match step:
         case Attach():
             return _attach(draft, step)
@@ -109,15 +112,15 @@ def apply(draft: Draft, step: Step, made: int) -> int | None:
                 draft, mode=step.mode, uid=step.uid, gid=step.gid, parent=step.parent,
                 acl=step.acl, default_acl=step.default_acl, project=step.project,
             )  # fmt: skip
-            draft.set_inode(made, inode)
-            return made
+            draft.set_inode(new_ino, inode)
+            return new_ino
         case Adjust():
             links.change_links(draft, step.ino, step.nlink_delta, step.parent)
-            _throw(draft, step)
+            _move_to_trash(draft, step)
             return step.ino
         case Empty():
             links.change_links(draft, step.ino, -1)
-            _throw(draft, step)
+            _move_to_trash(draft, step)
             return step.ino
         case Stay() | RenameLock():
             return None
@@ -125,7 +128,7 @@ def apply(draft: Draft, step: Step, made: int) -> int | None:
             assert_never(step)
 
 
-def _throw(draft: Draft, step: Adjust | Empty) -> None:
+def _move_to_trash(draft: Draft, step: Adjust | Empty) -> None:
     parent, name = step.thrown_from
     if parent:
         trash.throw(draft, step.ino, parent, name)
@@ -135,18 +138,18 @@ def _check_attach(draft: Draft, step: Attach) -> None:
     parent = links.open_directory(draft, step.parent)
     check_name(step.name)
     locks.check_name_free(draft, step.parent, step.name)
-    there = find(draft, step.parent, step.name)
-    if there is not None and not step.replaces:
-        raise namespace.exists(draft, step.parent, step.name, there.ino, there.kind)
-    if (0 if there is None else there.ino) != step.replaces:
+    existing = find(draft, step.parent, step.name)
+    if existing is not None and not step.replaces:
+        raise namespace.exists(draft, step.parent, step.name, existing.ino, existing.kind)
+    if (0 if existing is None else existing.ino) != step.replaces:
         raise _changed(f"{step.name!r} in directory {step.parent}")
-    protection.check_entries(step.parent, parent, removes=there is not None)
-    if there is not None and not step.exchange:
-        check_kinds(step.kind, there.kind, step.name)
+    protection.check_entries(step.parent, parent, removes=existing is not None)
+    if existing is not None and not step.exchange:
+        check_kinds(step.kind, existing.kind, step.name)
     if step.heritage and step.heritage != change.heritage(parent):
         raise _changed(f"what directory {step.parent} passes on")
     _check_project(parent, step.project, step.parent)
-    if step.kind == stat.S_IFDIR and (there is None or there.kind != stat.S_IFDIR):
+    if step.kind == stat.S_IFDIR and (existing is None or existing.kind != stat.S_IFDIR):
         links.check_links(parent, step.parent)
 
 
@@ -198,13 +201,13 @@ def _check_project(inode: Inode, expected: int, ino: int) -> None:
 
 
 def _attach(draft: Draft, step: Attach) -> int:
-    there = find(draft, step.parent, step.name)
+    existing = find(draft, step.parent, step.name)
     set_entry(draft, step.parent, step.name, step.ino, step.kind)
-    was_directory = there is not None and there.kind == stat.S_IFDIR
+    was_directory = existing is not None and existing.kind == stat.S_IFDIR
     links.change_entries(
         draft,
         step.parent,
-        entries=int(there is None),
+        entries=int(existing is None),
         subdirectories=int(step.kind == stat.S_IFDIR) - int(was_directory),
     )
     return step.parent

@@ -1,4 +1,4 @@
-"""What each domain of a shard uses by its counters, and counted afresh from the inodes."""
+"""Queries for a shard's quota usage, from its counters or recounted from its inodes."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from cfs.core.meta import keys, quota, read
 from cfs.core.meta.records import INODE
 
 INODES_MAX = 2048
-"""Inodes counted for one answer: about 10 ms in the leader's loop."""
+"""The most inodes counted per reply, which costs the leader about 10 ms."""
 DOMAINS_MAX = 4096
 
 
 class UsageOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="usageof"):
-    """Ask what these domains use."""
+    """Ask for the usage of the given quota domains."""
 
     domains: tuple[Domain, ...]
 
 
 class UsagePage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="usagepage"):
-    """Ask what all domains after one use."""
+    """Ask for the usage of the quota domains after `after`."""
 
     after: Domain = Domain(0, 0)
 
 
 class UsageRow(msgspec.Struct, frozen=True, array_like=True):
-    """What a domain uses."""
+    """The usage of one quota domain."""
 
     domain: Domain
     bytes: int
@@ -38,58 +38,58 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UsageRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Domains; `end`: nothing follows. `changes`: how many operations the shard has seen."""
+    """A page of quota usage; `end` marks the last, `changes` is the shard's change counter."""
 
     rows: tuple[UsageRow, ...]
     end: bool = True
     changes: int = 0
     counted: bool = True
-    """Every inode of the shard counts already."""
+    """Whether quota accounting already covers every inode of the shard."""
 
 
 class CountPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="countpage"):
-    """Ask what the next inodes after a number weigh."""
+    """Ask for a recount of the quota usage of the next inodes after number `after`."""
 
     after: int = 0
 
 
 class CountRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Sums of some inodes, and where to go on (0: that was all)."""
+    """The recounted usage of a batch of inodes, and the next cursor (0 at the end)."""
 
     rows: tuple[UsageRow, ...]
     after: int
     changes: int
 
 
-def usage_of(kv: Reader, asked: UsageOf) -> UsageRows:
-    """Answer `UsageOf`."""
+def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
+    """Return the stored usage of the requested quota domains."""
     rows = []
-    for domain in asked.domains:
-        there = quota.usage(kv, domain)
-        rows.append(UsageRow(domain, there.bytes, there.inodes, there.held))
+    for domain in query.domains:
+        usage = quota.usage(kv, domain)
+        rows.append(UsageRow(domain, usage.bytes, usage.inodes, usage.held))
     state = read.totals(kv)
     return UsageRows(rows=tuple(rows), changes=state.changes, counted=state.counted == quota.ALL)
 
 
-def usage_page(kv: Reader, asked: UsagePage) -> UsageRows:
-    """Answer `UsagePage`."""
-    after = asked.after if asked.after.kind else None
-    found = list(itertools.islice(quota.usages(kv, after), DOMAINS_MAX))
-    rows = tuple(UsageRow(d, there.bytes, there.inodes, there.held) for d, there in found)
+def usage_page(kv: Reader, query: UsagePage) -> UsageRows:
+    """Return one page of stored quota usage."""
+    after = query.after if query.after.kind else None
+    batch = list(itertools.islice(quota.usages(kv, after), DOMAINS_MAX))
+    rows = tuple(UsageRow(d, usage.bytes, usage.inodes, usage.held) for d, usage in batch)
     state = read.totals(kv)
     return UsageRows(
         rows=rows,
-        end=len(found) < DOMAINS_MAX,
+        end=len(batch) < DOMAINS_MAX,
         changes=state.changes,
         counted=state.counted == quota.ALL,
     )
 
 
-def count_page(kv: Reader, asked: CountPage) -> CountRows:
-    """Answer `CountPage`."""
-    scan = kv.scan(keys.inode(asked.after + 1), prefix_end(b"i"))
-    found = list(itertools.islice(scan, INODES_MAX))
-    sums = quota.count_all(INODE.decode(value) for _, value in found)
-    after = keys.number_at(found[-1][0], 1) if len(found) == INODES_MAX else 0
-    rows = tuple(UsageRow(domain, *by) for domain, by in sums.items())
+def count_page(kv: Reader, query: CountPage) -> CountRows:
+    """Recount the quota usage of one batch of inodes."""
+    scan = kv.scan(keys.inode(query.after + 1), prefix_end(b"i"))
+    batch = list(itertools.islice(scan, INODES_MAX))
+    sums = quota.count_all(INODE.decode(value) for _, value in batch)
+    after = keys.number_at(batch[-1][0], 1) if len(batch) == INODES_MAX else 0
+    rows = tuple(UsageRow(domain, *counts) for domain, counts in sums.items())
     return CountRows(rows=rows, after=after, changes=read.totals(kv).changes)

@@ -24,10 +24,10 @@ TXID_BYTES_MAX = 64
 
 
 def prepare(draft: Draft, command: TxnPrepare) -> Prepared:
-    """Apply `TxnPrepare`. Raises the errno of the step that cannot be, `Locked`, `Unavailable`.
+    """Validate and lock this shard's part of a transaction.
 
-    `Unavailable`: what a step expects to find has changed; plan again. `Refused`: the transaction
-    is over.
+    Raises a failing step's errno, `Locked`, `Unavailable` (the expected state has changed; plan
+    again) or `Refused` (the transaction has ended).
     """
     _check_txid(command.txid)
     before = intent(draft, command.txid)
@@ -53,10 +53,10 @@ def prepare(draft: Draft, command: TxnPrepare) -> Prepared:
 
 
 def decide(draft: Draft, command: TxnDecide) -> Decided:
-    """Apply `TxnDecide`.
+    """Decide a transaction's outcome at its coordinator.
 
-    A part that cannot be leaves the client's operation open: whether its refusal is the answer, or
-    only says that the plan is out of date, is its driver's to judge.
+    A failing part leaves the client's operation open. The driver decides whether the refusal is the
+    reply or only means that the plan is out of date.
     """
     _check_txid(command.txid)
     before = decision(draft, command.txid)
@@ -94,7 +94,7 @@ def decide(draft: Draft, command: TxnDecide) -> Decided:
 
 
 def finish(draft: Draft, command: TxnFinish) -> Finished:
-    """Apply `TxnFinish`. An abort of a part not yet prepared is remembered.
+    """Commit or abort this shard's part; an abort that precedes the prepare is recorded.
 
     A commit of one that is not here is a repeat: a decision to commit follows every preparation,
     so the part was finished and forgotten.
@@ -161,7 +161,7 @@ def _check_number(draft: Draft, command: TxnDecide) -> None:
 
 
 def _answer(draft: Draft, command: TxnDecide) -> int:
-    """Record the answer to the client's operation and give its number, 0 if none was recorded."""
+    """Store the reply to the client's operation; return its number, or 0 if none was stored."""
     if not command.seq or command.answer is None:
         return 0
     if not sessions.is_open(draft, command.session, command.seq):

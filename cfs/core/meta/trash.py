@@ -1,12 +1,12 @@
-"""The trash: what lost its last name lately stays for a while, with where it was.
+"""The trash, which retains deleted inodes and their former location for a while.
 
-An inode that is unlinked or removed goes to the trash instead of becoming an orphan, for `trash_s`
-seconds: its record there is the only thing written instead of the orphan's. It keeps its data and,
-a directory, its parent, so paths can be put together again. A new name takes it out (`links`); time
-or a wish to empty makes it an orphan. What is replaced by a rename or never had a name does not
-come here. For a name that was not the last, clients leave a note (`cfs.fs.client.link_notes`).
+An inode that loses its last link stays in the trash for `trash_s` seconds; a trash record is
+written instead of the orphan record. It keeps its data and, if it is a directory, its parent, so
+paths can be reconstructed. A new link restores it (`links`); expiry or a purge makes it an orphan.
+Inodes replaced by a rename, and those that never had a name, bypass the trash. For a link that was
+not the last, clients leave a note (`cfs.fs.client.link_notes`).
 
-Of an annex only files with data come here, as entries of the annex's directory, and no uploads.
+From an annex, only non-empty files other than uploads are kept, as entries of the annex's parent.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from cfs.core.meta.records import STATE, TRASHED, Inode, Trashed
 from cfs.core.meta.results import Done, Emptied
 
 EMPTIED_MAX = 256
-"""Inodes that one entry takes out of the trash."""
+"""The most inodes that one log entry purges from the trash."""
 
 
 class Thrown(msgspec.Struct, frozen=True, array_like=True):
-    """What lies in the trash."""
+    """A trash entry: deletion time, inode, and former parent and name."""
 
     stamp: int
     ino: int
@@ -38,17 +38,17 @@ class Thrown(msgspec.Struct, frozen=True, array_like=True):
 
 
 def throw(draft: Draft, ino: int, parent: int, name: bytes) -> None:
-    """Keep an inode that has just lost a name, if that was its last and there is a trash."""
+    """Move an inode to the trash if it just lost its last link and the trash is enabled."""
     if not draft.state.trash_s:
         return
     inode = draft.inode(ino)
     if inode.nlink or inode.flags & IN_ANNEX:
         return
-    if way := _way_out_of_annex(draft, parent):
-        uploads = entries.find(draft, way[-2], UPLOADS)
-        if not inode.size or inode.target or (uploads is not None and uploads.ino in way):
+    if chain := _annex_ancestors(draft, parent):
+        uploads = entries.find(draft, chain[-2], UPLOADS)
+        if not inode.size or inode.target or (uploads is not None and uploads.ino in chain):
             return
-        parent, name = way[-1], TRASHED_PREFIX + name
+        parent, name = chain[-1], TRASHED_PREFIX + name
     draft.delete(keys.orphan(ino))
     record = TRASHED.encode(Trashed(parent, name), draft.state.epoch)
     draft.put(keys.trashed(draft.now, ino), record)
@@ -56,17 +56,17 @@ def throw(draft: Draft, ino: int, parent: int, name: bytes) -> None:
     draft.set_inode(ino, replace(inode, trashed=draft.now))
 
 
-def _way_out_of_annex(draft: Draft, ino: int) -> list[int]:
-    """List a directory in an annex and its ancestors up to the annex's own; else nothing."""
-    way = [ino]
+def _annex_ancestors(draft: Draft, ino: int) -> list[int]:
+    """List a directory in an annex and its ancestors up to the annex's parent, or nothing."""
+    chain = [ino]
     while draft.is_local(ino) and (inode := draft.find(ino)) and inode.flags & IN_ANNEX:
         ino = inode.parent
-        way.append(ino)
-    return way if len(way) > 1 else []
+        chain.append(ino)
+    return chain if len(chain) > 1 else []
 
 
 def take_out(draft: Draft, ino: int, inode: Inode) -> Inode:
-    """Forget that an inode lies in the trash."""
+    """Remove an inode's trash entry."""
     draft.delete(keys.trashed(inode.trashed, ino))
     draft.state.trashed -= 1
     return replace(inode, trashed=0)
@@ -82,22 +82,22 @@ def empty(draft: Draft, command: EmptyTrash) -> Emptied:
     """Apply `EmptyTrash`."""
     wanted = list(command.inos)
     if command.before_ns:
-        for thrown in listing(draft, b"", EMPTIED_MAX):
-            if thrown.stamp >= command.before_ns:
+        for entry in listing(draft, b"", EMPTIED_MAX):
+            if entry.stamp >= command.before_ns:
                 break
-            wanted.append(thrown.ino)
-    gone: list[int] = []
+            wanted.append(entry.ino)
+    purged: list[int] = []
     for ino in wanted[:EMPTIED_MAX]:
         inode = draft.find(ino)
         if inode is not None and inode.trashed:
             draft.set_inode(ino, take_out(draft, ino, inode))
             draft.set_orphan(ino)
-            gone.append(ino)
-    return Emptied(inos=tuple(gone))
+            purged.append(ino)
+    return Emptied(inos=tuple(purged))
 
 
 def listing(kv: Reader, after: bytes, limit: int) -> Iterator[Thrown]:
-    """Yield what lies in the trash, oldest first; `after` is the key of the last one seen."""
+    """Yield trash entries, oldest first; `after` is the key of the last one seen."""
     start = after + b"\0" if after else b"y"
     for count, (key, value) in enumerate(kv.scan(start, prefix_end(b"y"))):
         if count >= limit:
@@ -107,13 +107,13 @@ def listing(kv: Reader, after: bytes, limit: int) -> Iterator[Thrown]:
 
 
 def is_kept(kv: Reader) -> bool:
-    """Tell whether what is removed goes to the trash."""
+    """Return whether the trash is enabled."""
     value = kv.get(keys.STATE)
     return value is not None and bool(STATE.decode(value).trash_s)
 
 
 def is_due(kv: Reader, now_ns: int) -> int:
-    """Give the stamp before which what lies in the trash is to go, if anything is; else 0."""
+    """Return the expiry cutoff time if any trash entry has expired, otherwise 0."""
     value = kv.get(keys.STATE)
     if value is None:
         return 0

@@ -1,4 +1,4 @@
-"""Trimming: what truncating a long file leaves behind goes in bounded steps.
+"""Incremental removal of the extent pages left by truncating a large file.
 
 Such a file may have millions of pages, and applying an entry must stay short. So its size changes
 at once and its pages beyond are *doomed*: pages that start in `[size, doomed)` are no part of the
@@ -20,21 +20,21 @@ from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import PRESENT, Inode, Present
 
 LAZY_PAGES_MIN = 64
-"""Fewer pages are dropped at once: 47 us a page measured, 3 ms together."""
+"""A truncate drops up to this many pages immediately: 47 us each, 3 ms in all."""
 STEP_PAGES = 32
-"""Doomed pages that an entry removes beside its own work: 1.5 ms."""
+"""The number of truncated pages that each log entry removes, which takes 1.5 ms."""
 GROWTH_PAGES_MAX = 4096
-"""Doomed pages that one growth removes: 0.2 s; a larger leap waits for trimming."""
+"""The most truncated pages that one extension removes (0.2 s); larger ones must wait."""
 
 
 def is_long(draft: Draft, ino: int, inode: Inode, size: int) -> bool:
-    """Tell whether dropping the pages from `size` on is left to trimming."""
+    """Return whether truncating to `size` drops enough pages to do it incrementally."""
     scan = draft.scan(keys.page(ino, size), keys.page(ino, inode.size))
     return next(itertools.islice(scan, LAZY_PAGES_MIN, None), None) is not None
 
 
 def doom(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Make the file end at `size`, where its last page must end, and the pages beyond doomed."""
+    """Set a file's size, at a page boundary, and queue the pages beyond it for trimming."""
     if not inode.doomed:
         draft.state.doomed += 1
         draft.put(keys.doomed(ino), PRESENT.encode(Present(draft.now), draft.state.epoch))
@@ -42,7 +42,7 @@ def doom(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
 
 
 def make_room(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
-    """Remove the doomed pages that growing to `size` would reach.
+    """Remove the leftover truncated pages that growing a file to `size` would overlap.
 
     Raises Unavailable when they are too many for one entry; later they are fewer.
     """
@@ -59,7 +59,7 @@ def make_room(draft: Draft, ino: int, inode: Inode, size: int) -> Inode:
 
 
 def step(draft: Draft) -> None:
-    """Remove a few doomed pages, if there are any: the last act of every entry."""
+    """Remove a batch of truncated pages, if any remain; runs after every log entry."""
     if not draft.state.doomed:
         return
     first = next(draft.scan(b"u", prefix_end(b"u")), None)
@@ -67,10 +67,10 @@ def step(draft: Draft) -> None:
     ino = keys.number_at(first[0], 1)
     inode = draft.inode(ino)
     start, stop = keys.page(ino, inode.size), keys.page(ino, max(inode.doomed, inode.size))
-    found = list(itertools.islice(draft.scan(start, stop, reverse=True), STEP_PAGES))
-    freed = sum(discard(draft, ino, key, value) for key, value in found)
+    batch = list(itertools.islice(draft.scan(start, stop, reverse=True), STEP_PAGES))
+    freed = sum(discard(draft, ino, key, value) for key, value in batch)
     inode = replace(inode, allocated=inode.allocated + freed)
-    lowest = keys.number_at(found[-1][0], 9) if len(found) == STEP_PAGES else inode.size
+    lowest = keys.number_at(batch[-1][0], 9) if len(batch) == STEP_PAGES else inode.size
     if lowest > inode.size:
         draft.set_inode(ino, replace(inode, doomed=lowest))
     else:
@@ -79,7 +79,7 @@ def step(draft: Draft) -> None:
 
 
 def discard(draft: Draft, ino: int, key: bytes, value: bytes) -> int:
-    """Remove a page; give the difference in allocated bytes."""
+    """Remove an extent page and return the change in allocated bytes."""
     start = keys.number_at(key, 9)
     tiles: list[Extent] = []
     pages.decode_into(tiles, start, value)
@@ -87,7 +87,7 @@ def discard(draft: Draft, ino: int, key: bytes, value: bytes) -> int:
 
 
 def forget(draft: Draft, ino: int) -> None:
-    """Take the inode off the list of those with doomed pages."""
+    """Remove an inode from the list of files awaiting trimming."""
     draft.delete(keys.doomed(ino))
     draft.state.doomed -= 1
 

@@ -1,20 +1,19 @@
-"""Versions: what records were before they changed, kept for as long as a snapshot needs them.
+"""Old versions of records, kept for as long as a snapshot needs them.
 
-A stored value carries the history epoch at which it became current (`since`). A snapshot of epoch
-E is every value with `since < E`, so taking one only raises the shard's epoch. From then on the
-first change of such a value keeps it:
+A stored value carries the epoch at which it became current (`since`). The snapshot of epoch E
+consists of every value with `since < E`, so taking it only raises the shard's epoch. The first
+later change to such a value saves it:
 
-    h key until4      what `key` was from its `since` until this epoch: snapshots in (since, until]
-    H until4 key      the same, by when it ended: what deleting a snapshot looks through
-    N inline8 ino8    how many tiles of kept pages refer to an inline chunk
+    h key until4      the value of `key` for the snapshots in (since, until]
+    H until4 key      an index by `until`, scanned when a snapshot is deleted
+    N inline8 ino8    the number of extents in saved pages that refer to an inline chunk
     g epoch4          a deleted snapshot whose versions are still to be trimmed
 
-Inodes, entries, pages and extended attributes are kept so. The segments that a kept page names
-stay referred to: they are counted in buckets of their own (`keys.KEPT`), so whoever counts
-references counts history. Sealed inline bytes are never copied: they stay while any page, live or
-kept, names them.
+Inodes, directory entries, pages and extended attributes are versioned. The segments of a saved
+("kept") page stay referenced, in separate buckets (`keys.KEPT`), so reference counts include
+snapshots. Inline chunks are never copied: they stay while any live or saved page refers to them.
 
-A version that no snapshot needs goes in bounded steps, a few with every entry of the shard.
+Versions that no snapshot needs are removed incrementally, a few with every log entry.
 """
 
 from __future__ import annotations
@@ -39,21 +38,21 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 EPOCH_MAX = (1 << 24) - 1
-"""So that an epoch's first byte is zero: then the versions of one key lie together."""
+"""The highest snapshot epoch; a zero first byte keeps one key's versions adjacent."""
 SNAPSHOTS_MAX = 1024
 STEP_VERSIONS = 64
-"""Versions looked at, and removed where nothing needs them, beside an entry's own work."""
+"""The number of saved versions that each log entry checks and removes if unneeded."""
 _PAGE = ord("e")
 _VERSIONED = frozenset(b"idex")
 
 
 def is_versioned(key: bytes) -> bool:
-    """Tell whether snapshots show records of this kind."""
+    """Return whether snapshots cover records of this kind."""
     return key[0] in _VERSIONED
 
 
 def keep(draft: Draft, key: bytes) -> None:
-    """Keep what `key` holds if a snapshot shows it; call before it is changed or removed."""
+    """Save the value of `key` if a snapshot needs it; call before changing or removing it."""
     state = draft.state
     old = draft.kv.get(key)
     if old is None or since_of(old) >= state.snapshots[-1]:
@@ -67,14 +66,14 @@ def keep(draft: Draft, key: bytes) -> None:
 
 
 def take(draft: Draft, epoch: int) -> None:
-    """Let everything that is current now be the snapshot `epoch`. Raises Refused."""
+    """Take the snapshot `epoch` of the shard's current state. Raises Refused."""
     state = draft.state
     if epoch in state.snapshots:
         return
     if not state.epoch < epoch <= EPOCH_MAX:
         raise Refused(f"snapshot {epoch} comes too late: the shard is at epoch {state.epoch}")
     if len(state.snapshots) >= SNAPSHOTS_MAX:
-        raise Refused(f"there are {SNAPSHOTS_MAX} snapshots, the most there can be: delete some")
+        raise Refused(f"the limit of {SNAPSHOTS_MAX} snapshots is reached: delete some")
     state.epoch = epoch
     state.snapshots = (*state.snapshots, epoch)
 
@@ -85,16 +84,16 @@ def drop(draft: Draft, epoch: int) -> None:
     state.epoch = max(state.epoch, min(epoch, EPOCH_MAX))
     if epoch not in state.snapshots:
         return
-    place = bisect_left(state.snapshots, epoch)
-    newer = state.snapshots[place + 1 :]
+    position = bisect_left(state.snapshots, epoch)
+    newer = state.snapshots[position + 1 :]
     end = newer[0] if newer else state.epoch + 1
-    state.snapshots = state.snapshots[:place] + newer
+    state.snapshots = state.snapshots[:position] + newer
     draft.put(keys.trim(epoch), TRIM.encode(Trim(end, b""), state.epoch))
     state.trims += 1
 
 
 def step(draft: Draft) -> None:
-    """Look through a few versions of a deleted snapshot, if there is one: see `trimming.step`."""
+    """Clean up a batch of a deleted snapshot's versions; runs after every log entry."""
     state = draft.state
     if not state.trims:
         return
@@ -102,8 +101,8 @@ def step(draft: Draft) -> None:
     trim = TRIM.decode(value)
     start = trim.after + b"\0" if trim.after else keys.version_ended(keys.epoch_at(job, 1), b"")
     end = keys.version_ended(trim.end, b"")
-    found = list(itertools.islice(draft.kv.scan(start, end), STEP_VERSIONS))
-    for index, _ in found:
+    batch = list(itertools.islice(draft.kv.scan(start, end), STEP_VERSIONS))
+    for index, _ in batch:
         until, key = keys.epoch_at(index, 1), index[5:]
         version = draft.kv.get(keys.version(key, until))
         assert version is not None
@@ -114,18 +113,18 @@ def step(draft: Draft) -> None:
         state.versions -= 1
         if key[0] == _PAGE:
             _refer(draft, key, version, -1)
-    if len(found) < STEP_VERSIONS:
+    if len(batch) < STEP_VERSIONS:
         draft.delete(job)
         state.trims -= 1
     else:
-        draft.put(job, TRIM.encode(Trim(trim.end, found[-1][0]), state.epoch))
+        draft.put(job, TRIM.encode(Trim(trim.end, batch[-1][0]), state.epoch))
     draft.commit(changed=False)
 
 
 def needed(snapshots: tuple[int, ...], since: int, until: int) -> bool:
-    """Tell whether one of these snapshots, in order, lies in `(since, until]`."""
-    place = bisect_left(snapshots, since + 1)
-    return place < len(snapshots) and snapshots[place] <= until
+    """Return whether any of these sorted snapshot epochs lies in `(since, until]`."""
+    position = bisect_left(snapshots, since + 1)
+    return position < len(snapshots) and snapshots[position] <= until
 
 
 def _refer(draft: Draft, key: bytes, page: bytes, sign: int) -> None:

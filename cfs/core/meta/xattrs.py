@@ -1,4 +1,4 @@
-"""Extended attributes: raw names in the key, values up to 64 KiB; access lists in the inode."""
+"""Extended attributes: names in the key, values up to 64 KiB, and ACLs in the inode."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ REPLACE = 2
 XATTR_NAME_BYTES_MAX = 255
 VALUE_BYTES_MAX = 64 << 10
 LIST_BYTES_MAX = 64 << 10
-"""Names of one inode, with their ends: a longer list no system call could give."""
+"""The limit on an inode's xattr names with terminators: all that listxattr can return."""
 TOTAL_BYTES_MAX = 1 << 20
-"""Values of one inode: setting another looks at all."""
+"""The limit on an inode's total xattr size, because setting one scans them all."""
 SPACES = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
-"""What the names of extended attributes begin with."""
+"""The supported namespace prefixes of extended attribute names."""
 
 
 def check_space(name: bytes) -> None:
-    """Refuse names of no known space: ENOTSUP, and EINVAL for one that only names its space."""
+    """Validate an xattr's namespace. Raises ENOTSUP if unknown, or EINVAL for a bare prefix."""
     for space in SPACES:
         if name.startswith(space):
             if len(name) == len(space):
@@ -43,14 +43,14 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
     protection.check_xattr(inode, op)
     check(inode, op)
     if op.name in lists.NAMES:
-        return (_set_list(draft, inode, op),)
+        return (_set_acl(draft, inode, op),)
     key = keys.xattr(op.ino, op.name)
     if op.flags:
         check_there(op, there=draft.get(key) is not None)
-    if inode.flags & BARE:  # one always has room
+    if inode.flags & BARE:  # the first attribute always fits
         draft.set_inode(op.ino, replace(inode, flags=inode.flags & ~BARE))
     else:
-        _check_room(draft, op, key)
+        _check_limits(draft, op, key)
     draft.put(key, XATTR.encode(Xattr(op.value), draft.state.epoch))
     return (_touch(draft, op),)
 
@@ -63,7 +63,7 @@ def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ..
     if op.name in lists.NAMES:
         if not (inode.acl if op.name == lists.ACCESS else inode.default_acl):
             raise FsError(errno.ENODATA, f"inode {op.ino} has no xattr {op.name!r}")
-        return (_keep_list(draft, op.ino, inode, op.name, b"", inode.mode),)
+        return (_store_acl(draft, op.ino, inode, op.name, b"", inode.mode),)
     key = keys.xattr(op.ino, op.name)
     check_there(op, there=draft.get(key) is not None)
     draft.delete(key)
@@ -71,7 +71,7 @@ def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ..
 
 
 def check(inode: Inode | Attr, op: SetXattr | RemoveXattr) -> None:
-    """Refuse what cannot or may not be set. Raises ERANGE, E2BIG, EINVAL, EPERM, EACCES."""
+    """Validate and authorise an xattr change. Raises ERANGE, E2BIG, EINVAL, EPERM, EACCES."""
     if not 0 < len(op.name) <= XATTR_NAME_BYTES_MAX or b"\0" in op.name:
         raise FsError(errno.ERANGE, f"xattr name has {len(op.name)} bytes")
     if isinstance(op, SetXattr):
@@ -83,7 +83,7 @@ def check(inode: Inode | Attr, op: SetXattr | RemoveXattr) -> None:
 
 
 def check_there(op: SetXattr | RemoveXattr, *, there: bool) -> None:
-    """Refuse what wants an attribute that is not there, or a new one. Raises EEXIST, ENODATA."""
+    """Check an xattr's existence against the CREATE or REPLACE flag. Raises EEXIST, ENODATA."""
     flags = op.flags if isinstance(op, SetXattr) else REPLACE
     if flags & CREATE and there:
         raise FsError(errno.EEXIST, f"inode {op.ino} has xattr {op.name!r} already")
@@ -91,7 +91,7 @@ def check_there(op: SetXattr | RemoveXattr, *, there: bool) -> None:
         raise FsError(errno.ENODATA, f"inode {op.ino} has no xattr {op.name!r}")
 
 
-def _check_room(draft: Draft, op: SetXattr, key: bytes) -> None:
+def _check_limits(draft: Draft, op: SetXattr, key: bytes) -> None:
     """Raise ENOSPC when the inode would have too many extended attributes, or too large ones."""
     listed, total = len(op.name) + 1, len(op.value)
     for other, value in draft.scan(*keys.xattrs_range(op.ino)):
@@ -102,24 +102,24 @@ def _check_room(draft: Draft, op: SetXattr, key: bytes) -> None:
         raise FsError(errno.ENOSPC, f"inode {op.ino} has no room for xattr {op.name!r}")
 
 
-def _set_list(draft: Draft, inode: Inode, op: SetXattr) -> Attr:
-    """Replace an access list; an access list sets the mode's nine bits too."""
+def _set_acl(draft: Draft, inode: Inode, op: SetXattr) -> Attr:
+    """Replace an ACL; an access ACL also sets the mode's nine permission bits."""
     acl = lists.from_xattr(op.value)
     lists.settable(stat.S_IFMT(inode.mode), op.name, clears=acl is None)
-    there = inode.acl if op.name == lists.ACCESS else inode.default_acl
-    check_there(op, there=bool(there))
+    existing = inode.acl if op.name == lists.ACCESS else inode.default_acl
+    check_there(op, there=bool(existing))
     if acl is None:
-        return _keep_list(draft, op.ino, inode, op.name, b"", inode.mode)
+        return _store_acl(draft, op.ino, inode, op.name, b"", inode.mode)
     if op.name == lists.DEFAULT:
-        return _keep_list(draft, op.ino, inode, op.name, lists.whole(acl), inode.mode)
+        return _store_acl(draft, op.ino, inode, op.name, lists.whole(acl), inode.mode)
     mode = inode.mode & ~0o777 | acl.bits
     caller = op.caller
     if caller is not None and caller.uid and not access.in_group(caller, inode.gid):
         mode &= ~stat.S_ISGID
-    return _keep_list(draft, op.ino, inode, op.name, lists.beside_mode(acl), mode)
+    return _store_acl(draft, op.ino, inode, op.name, lists.beside_mode(acl), mode)
 
 
-def _keep_list(draft: Draft, ino: int, inode: Inode, name: bytes, stored: bytes, mode: int) -> Attr:
+def _store_acl(draft: Draft, ino: int, inode: Inode, name: bytes, stored: bytes, mode: int) -> Attr:
     after = replace(
         inode,
         mode=mode,

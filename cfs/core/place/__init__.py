@@ -1,8 +1,9 @@
-"""Placement: what lies where.
+"""Placement of fragments and metadata replicas on nodes.
 
-group      which placement group a segment belongs to
-domains    what fails together: zones, racks, hosts; how much of a list each may hold
-shares     how much of all lists each storage node should hold
-planner    which storage nodes hold a placement group, in fragment order
-replicas   which metadata nodes hold a Raft group, and who should lead it
+group      maps a segment to its placement group
+domains    failure domains (zones, racks, hosts) and their member limits
+shares     each storage node's weighted share of placement slots
+planner    assigns storage nodes to placement groups, in fragment order
+repair     finds missing and misplaced fragments
+replicas   assigns metadata nodes and preferred leaders to Raft groups
 """

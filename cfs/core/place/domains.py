@@ -1,13 +1,14 @@
-"""Decides what fails together, and how many members of a list each unit may hold.
+"""The failure domain hierarchy, and how many members of a group each unit may hold.
 
-A node's *failure domain* is a path, the largest unit first: `zone1/rack2/host3`. A name alone is a
-path of one unit, so domains written before there were paths mean what they meant.
+A node's *failure domain* is a path with the largest unit first: `zone1/rack2/host3`. A single name
+is a path of one unit, so domains from before paths existed keep their meaning.
 
-A *list* is what must not fail together: members of a placement group, replicas of a Raft group.
-Of a whole path it holds one member. Of every larger unit it holds at most the unit's *limit*, the
-least with which lists can still be whole: six members in three zones are two in each, a zone of
-three racks then holds at most one in a rack. So no loss of a unit costs a list more than it must.
-Within their limits units differ as their weights do.
+A *list* is a set of nodes that must not fail together: the members of a placement group or the
+replicas of a Raft group. It has at most one member per full path. In each larger unit it has at
+most the unit's *limit*, the smallest number that still allows complete lists: six members in three
+zones means two per zone, and a zone of three racks then holds at most one per rack. Losing a unit
+therefore never costs a list more members than necessary. Within the limits, units are filled by
+weight.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from cfs.core.errors import Malformed
 
 SEPARATOR = "/"
 LEVELS_MAX = 8
-"""Site, building, room, row, rack, host, disk shelf: one more than anybody named."""
+"""The deepest failure domain path: site, building, room, row, rack, host, shelf, spare."""
 LENGTH_MAX = 255
 
 
 class Unit:
-    """A unit with the smaller ones in it; the smallest hold nodes."""
+    """A zone, rack or host in the failure domain tree; the leaves hold nodes."""
 
     __slots__ = ("capacity", "limit", "name", "nodes", "parts")
 
@@ -33,11 +34,11 @@ class Unit:
         self.parts: dict[str, Unit] = {}
         self.nodes: list[int] = []
         self.capacity = 0
-        """How many members of one list have room."""
+        """How many members of one placement list this unit could hold."""
         self.limit = 0
 
     def bound(self, limit: int) -> None:
-        """Set the limits of this unit and of all in it."""
+        """Set the member limits of this unit and its descendants."""
         self.limit = limit
         most = 0
         while self.parts and sum(min(part.capacity, most) for part in self.parts.values()) < limit:
@@ -46,19 +47,19 @@ class Unit:
             part.bound(min(part.capacity, most))
 
     def measure(self) -> int:
-        """Set the capacities of this unit and of all in it."""
+        """Compute the capacities of this unit and its descendants."""
         parts = sum(part.measure() for part in self.parts.values())
         self.capacity = parts if self.parts else min(1, len(self.nodes))
         return self.capacity
 
 
 class Domains:
-    """The units of some nodes, for lists of at most `total` members."""
+    """The failure domain tree of a set of nodes, for lists of up to `total` members."""
 
     def __init__(self, paths: Mapping[int, str], usable: Collection[int], total: int) -> None:
         larger = {name for path in paths.values() for name in _above(path)}
         self.units = {node: _units_of(path, larger) for node, path in paths.items()}
-        """Of each node, the largest first; the last is its whole path."""
+        """Each node's enclosing units, largest first; the last is its full path."""
         self.root = Unit("")
         self.limits: dict[str, int] = {}
         every: dict[str, Unit] = {}
@@ -69,12 +70,12 @@ class Domains:
             if node in usable:
                 unit.nodes.append(node)
         self.length = min(total, self.root.measure())
-        """How many members a list can have."""
+        """The longest placement list that these failure domains allow."""
         self.root.bound(self.length)
         self.limits = {name: unit.limit for name, unit in every.items()}
 
     def count(self, members: Iterable[int]) -> dict[str, int]:
-        """Count a list's members in every unit."""
+        """Count a placement list's members in every zone, rack and host."""
         counts: dict[str, int] = {}
         for member in members:
             for unit in self.units.get(member, ()):
@@ -82,28 +83,28 @@ class Domains:
         return counts
 
     def crowding(self, node: int, counts: Mapping[str, int]) -> int:
-        """Rate what one more member, `node`, does to a list: 0 if no unit passes its limit.
+        """Score how much adding `node` to a list would exceed the failure domain limits.
 
-        Otherwise the more, the larger the units are that do.
+        The score is 0 if no limit is exceeded, and higher for larger units.
         """
-        found = 0
+        score = 0
         for level, unit in enumerate(self.units[node]):
             if counts.get(unit, 0) >= self.limits[unit]:
-                found += 1 << (LEVELS_MAX - level)
-        return found
+                score += 1 << (LEVELS_MAX - level)
+        return score
 
     def overfull(self, counts: Mapping[str, int]) -> set[str]:
-        """Give the units that hold more of a list than their limit."""
+        """Return the failure domain units that exceed their member limit."""
         return {unit for unit, count in counts.items() if count > self.limits[unit]}
 
 
 def check(path: str) -> str:
-    """Give a domain back that an operator wrote; raises Malformed when it is none."""
+    """Validate and return a failure domain path. Raises Malformed."""
     names = path.split(SEPARATOR)
     if not all(n and n == n.strip() and n.isprintable() for n in names):
         raise Malformed(
-            f"{path!r} is no failure domain: write names from the largest unit to the smallest, "
-            "as in zone1/rack2/host3"
+            f"{path!r} is not a valid failure domain: list the units from largest to "
+            "smallest, as in zone1/rack2/host3"
         )
     if len(names) > LEVELS_MAX or len(path) > LENGTH_MAX:
         raise Malformed(
@@ -115,18 +116,18 @@ def check(path: str) -> str:
 def exposure(
     lists: Iterable[tuple[int, ...]], paths: Mapping[int, str]
 ) -> list[tuple[int, str, int]]:
-    """Give, from the largest units to the smallest: how many, the first, the most members in one.
+    """Return (unit count, first unit, most members of a list in one unit) per domain level.
 
-    A path that ends earlier stays the same unit further down.
+    The largest level comes first. A shorter path counts as the same unit at deeper levels.
     """
     parts = {node: path.split(SEPARATOR) for node, path in paths.items()}
-    found = []
+    levels = []
     for level in range(1, max(map(len, parts.values()), default=0) + 1):
         units = {node: SEPARATOR.join(names[:level]) for node, names in parts.items()}
         held = (Counter(units[m] for m in members if m in units) for members in lists)
         most = max((max(counts.values(), default=0) for counts in held), default=0)
-        found.append((len(set(units.values())), min(units.values()), most))
-    return found
+        levels.append((len(set(units.values())), min(units.values()), most))
+    return levels
 
 
 def _above(path: str) -> tuple[str, ...]:
@@ -135,6 +136,6 @@ def _above(path: str) -> tuple[str, ...]:
 
 
 def _units_of(path: str, larger: Collection[str]) -> tuple[str, ...]:
-    """Name a node's units; a node whose path is also a larger unit of others lies in that, too."""
+    """Return a node's enclosing units, including its own path if other nodes nest below it."""
     own = path + SEPARATOR
     return (*_above(path), *((own,) if own in larger else ()), path)

@@ -1,4 +1,4 @@
-"""Which placement group a segment belongs to. The rule never changes: stored segments obey it."""
+"""The mapping from segments to placement groups; frozen, as stored data depends on it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cfs.core.ids import PlacementGroupId, SegmentId
 
 
 def placement_group_of(segment: SegmentId, group_count: int) -> PlacementGroupId:
-    """Name the group of a segment: an even hash of its id over `group_count` groups."""
+    """Return a segment's placement group: a uniform hash of its id modulo `group_count`."""
     assert group_count > 0
     return PlacementGroupId(
         int.from_bytes(blake2b(segment, digest_size=8).digest(), "big") % group_count

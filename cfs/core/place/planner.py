@@ -1,16 +1,16 @@
-"""Decides which storage nodes hold a placement group, and in which order.
+"""Assigns storage nodes to placement groups, in fragment order.
 
-A *list* holds at most `total` nodes; the position of a node in it is the index of the fragments it
-keeps, so a node that stays keeps its position. Two members never have the same failure domain, and
-no larger unit (rack, zone) holds more of a list than its limit (`domains`), where that can be.
+A group's *list* holds at most `total` nodes. A node's position is the index of the fragments that
+it stores, so a node that stays keeps its position. Two members never share a failure domain, and
+where possible no larger unit (rack, zone) exceeds its limit (`domains`).
 
-How many slots a node should fill is its quota (`shares`): a plan moves what is crowded and what is
-above quota, so the fewest groups.
+A node's *quota* is the number of slots that it should fill (`shares`). A plan moves only members in
+crowded units or above quota, and therefore the fewest groups.
 
-`fill` is the automatic part: it only appends. `replace` empties nodes, `even` is one round of a
-rebalance: both change at most one member of a group; calling them until they return nothing ends
-with nobody leaving, respectively at the quotas. All are pure and deterministic: chance is a hash of
-node and group.
+`fill` runs automatically and only appends. `replace` empties nodes, and `even` is one round of a
+rebalance. Both change at most one member per group. Calling them until they return nothing empties
+the leaving nodes or meets the quotas. All functions are pure and deterministic: randomness is a
+hash of node and group.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cfs.core.place.domains import Domains
 Lists = Sequence[tuple[int, ...]]
 Changes = dict[int, tuple[int, ...]]
 Moves = list[tuple[int, int, int]]
-"""`(group, node, new node)`."""
+"""Planned moves as `(placement group, old node, new node)`."""
 
 _MIX = 0x9E3779B97F4A7C15
 _MASK = (1 << 64) - 1
@@ -42,23 +42,23 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def domains_of(targets: Iterable[Target], total: int) -> Domains:
-    """Give the units of targets and their limits; those without weight take nothing."""
-    known = list(targets)
-    usable = {t.node_id for t in known if t.weight > 0}
-    return Domains({t.node_id: t.domain for t in known}, usable, total)
+    """Build the failure domain tree of the target nodes; those of weight 0 take no data."""
+    nodes = list(targets)
+    usable = {t.node_id for t in nodes if t.weight > 0}
+    return Domains({t.node_id: t.domain for t in nodes}, usable, total)
 
 
 def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, ...]]:
-    """Plan every list from nothing: exact quotas, partners and positions spread by hash."""
+    """Plan all placement lists from scratch, with exact quotas and hashed positions."""
     state = _State([()] * count, targets, total)
     for group in range(count):
         members: list[int] = []
         while len(members) < state.domains.length:
-            node = state.most_wanting(group, members, count - group)
+            node = state.best_candidate(group, members, count - group)
             members.append(node)
             state.take(node, 1)
         state.put(group, tuple(members))
-    while _move_surplus(state, count):  # where limits within limits got in each other's way
+    while _move_surplus(state, count):  # fix imbalance left by conflicting nested limits
         pass
     return [
         tuple(sorted(members, key=lambda node: _hash(node, group, 1)))
@@ -67,7 +67,7 @@ def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, 
 
 
 def fill(lists: Lists, targets: Sequence[Target], total: int) -> Changes:
-    """Append to every list that is shorter than it can be; nothing else moves.
+    """Append nodes to placement lists that are too short, without moving any member.
 
     A domain already in a list, even by a node that is no target any more, is not used again:
     give the domains of such nodes as targets of weight 0.
@@ -77,7 +77,7 @@ def fill(lists: Lists, targets: Sequence[Target], total: int) -> Changes:
     for group, members in enumerate(lists):
         grown = list(members)
         while len(grown) < state.domains.length:
-            node = state.most_wanting(group, grown, 0)
+            node = state.best_candidate(group, grown, 0)
             if node == 0:
                 break
             grown.append(node)
@@ -97,9 +97,9 @@ def replace(
 ) -> Moves:
     """Replace `leaving` nodes in at most `moves_max` groups, one member each.
 
-    Only those are replaced (give them as targets of weight 0), in groups that have most of them or
-    of `silent` ones first: those are the most endangered. A group for which no target fits is
-    passed over.
+    Pass the leaving nodes as targets of weight 0. Groups with the most leaving or unresponsive
+    (`silent`) members go first, because they are most at risk. A group for which no target fits is
+    skipped.
     """
     state = _State(list(lists), targets, total)
     gone = {*leaving, *silent}
@@ -110,7 +110,7 @@ def replace(
         if len(moves) >= moves_max:
             break
         for lost in (m for m in members if m in leaving):
-            node = state.most_wanting(group, [m for m in members if m != lost], 0)
+            node = state.best_candidate(group, [m for m in members if m != lost], 0)
             if node:
                 state.replace(group, lost, node)
                 moves.append((group, lost, node))
@@ -119,10 +119,10 @@ def replace(
 
 
 def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) -> Moves:
-    """Move one member each of at most `moves_max` groups towards limits and quotas.
+    """Plan one rebalance round, moving one member in each of at most `moves_max` groups.
 
-    Only whole groups of targets move: first members of units that hold too much of their group,
-    then such of nodes above their quota. Nothing when all are within.
+    Only groups whose members are all usable targets change. Members of crowded units move first,
+    then members on nodes above their quota. Returns nothing if the placement is balanced.
     """
     state = _State(list(lists), targets, total)
     moves = _spread_crowded(state, moves_max)
@@ -130,7 +130,7 @@ def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) ->
 
 
 def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
-    """Count the whole lists of which a unit, as a rack, holds more than there must be."""
+    """Count the healthy placement lists with too many members in one unit, such as a rack."""
     domains = domains_of(targets, total)
     usable = {t.node_id for t in targets if t.weight > 0}
     whole = (domains.count(members) for members in lists if usable.issuperset(members))
@@ -138,7 +138,7 @@ def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
 
 
 def quotas(targets: Sequence[Target], total: int, count: int) -> dict[int, float]:
-    """Give each node's exact share of slots, before rounding."""
+    """Return each node's exact share of placement slots, before rounding."""
     return shares.exact(domains_of(targets, total), {t.node_id: t.weight for t in targets}, count)
 
 
@@ -149,7 +149,7 @@ class _State:
         self.lists = lists
         self.domains = domains_of(targets, total)
         self.counts = [self.domains.count(members) for members in lists]
-        """Members of each list by unit."""
+        """Each placement list's member count per failure domain unit."""
         self.usable = sorted(t.node_id for t in targets if t.weight > 0)
         self.load = dict.fromkeys(self.domains.units, 0)
         for members in lists:
@@ -159,21 +159,21 @@ class _State:
         weights = {t.node_id: t.weight for t in targets}
         ideal = shares.exact(self.domains, weights, len(lists))
         self.quota = shares.whole(self.domains, ideal, self.load, len(lists))
-        self._wanting = dict.fromkeys(self.domains.limits, 0)
-        """By unit: what its nodes lack of their quotas."""
+        self._deficit = dict.fromkeys(self.domains.limits, 0)
+        """The number of slots by which each unit's nodes are below their quotas."""
         for node in self.usable:
             for unit in self.domains.units[node]:
-                self._wanting[unit] += self.quota[node] - self.load[node]
+                self._deficit[unit] += self.quota[node] - self.load[node]
 
     def take(self, node: int, count: int) -> None:
         """Count slots that a node gained or lost."""
         if node in self.load:
             self.load[node] += count
             for unit in self.domains.units[node]:
-                self._wanting[unit] -= count
+                self._deficit[unit] -= count
 
     def put(self, group: int, members: tuple[int, ...]) -> None:
-        """Set a list; loads are the caller's."""
+        """Replace a placement list; the caller updates the node loads."""
         self.lists[group] = members
         self.counts[group] = self.domains.count(members)
 
@@ -183,13 +183,14 @@ class _State:
         self.take(node, 1)
         self.take(leaving, -1)
 
-    def most_wanting(self, group: int, members: Sequence[int], groups_left: int) -> int:
-        """Give the usable node that suits best beside `members`; 0 when every domain is taken.
+    def best_candidate(self, group: int, members: Sequence[int], groups_left: int) -> int:
+        """Return the best node to add to `members`, or 0 if every failure domain is used.
 
-        First what crowds no unit. With `groups_left` (this group and those after it, when all are
-        planned in order) then a unit that needs its limit of every one of them, so that all quotas
-        fill exactly, and the others are drawn by hash, weighted by what they lack. Without, the
-        furthest below quota, and a node at quota is better than none.
+        Nodes that crowd no unit come first. When all groups are planned in order, `groups_left`
+        counts this group and the later ones. A unit that needs its full limit in each of them then
+        comes next, so that all quotas are met exactly; the rest are drawn by hash, weighted by
+        their deficit. Without `groups_left`, the node furthest below quota wins, and a node at
+        quota is better than none.
         """
         counts = self.domains.count(members)
         best, best_rank = 0, (0, 0, 0.0, 0)
@@ -212,10 +213,10 @@ class _State:
 
     def _is_urgent(self, units: Iterable[str], groups_left: int) -> bool:
         limits = self.domains.limits
-        return any(self._wanting[u] > limits[u] * (groups_left - 1) for u in units)
+        return any(self._deficit[u] > limits[u] * (groups_left - 1) for u in units)
 
     def fits(self, node: int, group: int, leaving: int) -> bool:
-        """Tell whether `node` can take the place of `leaving` and crowds no unit."""
+        """Return whether `node` can replace `leaving` within the failure domain limits."""
         counts, limits = self.counts[group], self.domains.limits
         for unit in self.domains.units[node]:
             if counts.get(unit, 0) >= limits[unit] and unit not in self.domains.units[leaving]:
@@ -224,7 +225,7 @@ class _State:
 
 
 def _spread_crowded(state: _State, bound: int) -> Moves:
-    """Take one member out of the units that hold too much of a list, as after a node moved."""
+    """Move one member of each list out of units over their limit, as after a domain change."""
     usable = set(state.usable)
     moves: Moves = []
     for group, members in enumerate(state.lists):
@@ -260,13 +261,13 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
     moves: Moves = []
     for start in sorted(state.usable, key=lambda n: (state.quota[n] - state.load[n], n)):
         while state.load[start] > state.quota[start]:
-            path = _path_to_wanting(state, groups_of, start)
+            path = _path_to_deficit(state, groups_of, start)
             if len(moves) + len(path) > bound or not path:
                 break
             touched: set[int] = set()
             for group, node, successor in path:
                 if group in touched:
-                    break  # it changes one member at a time: the rest is shorter, and comes later
+                    break  # one change per group; a later round finds the shorter remainder
                 touched.add(group)
                 for member in state.lists[group]:
                     groups_of[member].remove(group)
@@ -275,34 +276,36 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
     return moves
 
 
-def _path_to_wanting(
+def _path_to_deficit(
     state: _State, groups_of: Mapping[int, list[int]], start: int
 ) -> list[tuple[int, int, int]]:
-    """Find the shortest chain of (group, node, successor) that ends below its quota; end first.
+    """Find the shortest chain of moves from `start` to a node below quota, last move first.
 
     Shortest: so every exchange leaves those before it in the chain possible, in the same list too.
     """
-    came: dict[int, tuple[int, int]] = {start: (0, 0)}
+    previous: dict[int, tuple[int, int]] = {start: (0, 0)}
     queue = deque([start])
     while queue:
         node = queue.popleft()
-        nexts = [n for n in state.usable if n not in came]
+        nexts = [n for n in state.usable if n not in previous]
         nexts.sort(key=lambda n: (state.load[n] - state.quota[n], n))
         for successor in nexts:
             fitting = [g for g in groups_of[node] if state.fits(successor, g, node)]
             if not fitting:
                 continue
-            came[successor] = (node, min(fitting, key=lambda g: _hash(successor, g, 2)))
+            previous[successor] = (node, min(fitting, key=lambda g: _hash(successor, g, 2)))
             if state.load[successor] < state.quota[successor]:
-                return _trace(came, start, successor)
+                return _trace(previous, start, successor)
             queue.append(successor)
     return []
 
 
-def _trace(came: Mapping[int, tuple[int, int]], start: int, end: int) -> list[tuple[int, int, int]]:
+def _trace(
+    previous: Mapping[int, tuple[int, int]], start: int, end: int
+) -> list[tuple[int, int, int]]:
     path: list[tuple[int, int, int]] = []
     while end != start:
-        node, group = came[end]
+        node, group = previous[end]
         path.append((group, node, end))
         end = node
     return path

@@ -1,4 +1,4 @@
-"""Decides which metadata nodes hold the replicas of each Raft group, and who should lead it.
+"""Assigns each Raft group's replicas and preferred leader to metadata nodes.
 
 Three replicas (five of the root group when five nodes exist), fewer while there are fewer nodes;
 spread over failure domains (`domains`), the largest units first, as far as there are enough.
@@ -29,7 +29,7 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def plan(groups: Sequence[ShardPlacement], hosts: Sequence[Host]) -> list[ShardPlacement]:
-    """Give the groups that should change, with all their voters, the preferred leader first.
+    """Return the Raft groups whose voters should change, with the preferred leader first.
 
     Nodes not among `hosts` lose their replicas. With no hosts nothing changes.
     """
@@ -61,14 +61,14 @@ def plan(groups: Sequence[ShardPlacement], hosts: Sequence[Host]) -> list[ShardP
 
 
 def size_of(group: int, host_count: int) -> int:
-    """Give how many replicas a group should have."""
+    """Return the number of replicas that a Raft group should have."""
     if group == ROOT_GROUP and host_count >= ROOT_REPLICAS_MAX:
         return ROOT_REPLICAS_MAX
     return min(REPLICAS, host_count)
 
 
 def _crowding(domains: Domains, node: int, members: Sequence[int]) -> int:
-    """Rate what `node` does to the other members' units."""
+    """Score how much `node` crowds the failure domains of the other members."""
     return domains.crowding(node, domains.count(m for m in members if m != node))
 
 
@@ -89,7 +89,7 @@ def _resize(members: list[int], size: int, load: dict[int, int], domains: Domain
 def _separate(
     voters: dict[int, list[int]], load: dict[int, int], domains: dict[int, Domains]
 ) -> None:
-    """Move replicas out of units that hold too many of a group, where others have room."""
+    """Move replicas out of overfull failure domains where another domain has capacity."""
     for group, members in voters.items():
         for node in sorted(members, key=lambda n: (-load[n], n)):
             crowding = _crowding(domains[group], node, members)
@@ -136,7 +136,7 @@ def _swap(members: list[int], old: int, new: int, load: dict[int, int]) -> None:
 def _spread_leaders(
     groups: Sequence[ShardPlacement], voters: dict[int, list[int]], load: dict[int, int]
 ) -> dict[int, int]:
-    """Keep preferred leaders that stay; shift from those with the most to those with the fewest."""
+    """Balance preferred leaders across nodes, keeping existing ones where possible."""
     leads = dict.fromkeys(load, 0)
     leaders: dict[int, int] = {}
     for placement in groups:
@@ -164,20 +164,20 @@ def _leader_path(
 ) -> list[tuple[int, int]]:
     """Find the shortest chain of handovers from a node to one that leads two groups fewer."""
     for start in sorted(leads, key=lambda n: (-leads[n], n)):
-        came: dict[int, tuple[int, int]] = {start: (-1, 0)}
+        previous: dict[int, tuple[int, int]] = {start: (-1, 0)}
         queue = [start]
         for node in queue:
             if leads[node] <= leads[start] - 2:
                 path = []
                 while node != start:
-                    group, before = came[node]
+                    group, before = previous[node]
                     path.append((group, node))
                     node = before  # noqa: PLW2901
                 return path
             for group in sorted(leaders, reverse=True):
                 if leaders[group] == node:
                     for successor in voters[group]:
-                        if successor not in came:
-                            came[successor] = (group, node)
+                        if successor not in previous:
+                            previous[successor] = (group, node)
                             queue.append(successor)
     return []

@@ -1,8 +1,8 @@
-"""Decides how many slots of all lists each node should fill.
+"""Computes how many placement slots each storage node should fill.
 
-Nodes share by weight, as far as the limits of their units allow: what a unit cannot take, the
-others do. Shares are rounded to whole numbers, a unit's sum before those of its parts, up where the
-load is already: every node that keeps its load within rounding keeps all of it.
+Slots are divided by weight, within the failure domain limits; other units absorb what one cannot
+take. Shares are rounded top-down, a unit's total before its parts, and rounded up where the load
+already is. A node whose load is within rounding of its share therefore keeps all of it.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from cfs.core.place.domains import Domains, Unit
 
 _EPSILON = 1e-6
-"""Above the rounding error of shares, below any real fraction of a slot."""
+"""A tolerance above floating-point error and below any real fraction of a slot."""
 
 
 def exact(domains: Domains, weights: Mapping[int, float], count: int) -> dict[int, float]:
-    """Give each node's share of the slots of `count` lists, before rounding."""
+    """Return each node's share of the slots in `count` placement lists, before rounding."""
     shares = dict.fromkeys(domains.units, 0.0)
     _divide(domains.root, float(count * domains.length), weights, count, shares)
     return shares
@@ -55,7 +55,7 @@ def _divide(
 def _taken(
     unit: Unit, level: float, weights: Mapping[int, float], count: int
 ) -> tuple[float, float]:
-    """Give what a unit takes at a level, and the weight that would still take more."""
+    """Return a unit's slots at `level` slots per weight, and its weight not yet capped."""
     slots = weight = 0.0
     if unit.parts:
         for part in unit.parts.values():
@@ -95,11 +95,11 @@ def _round_all(wanted: Sequence[tuple[float, int, int]], slots: int) -> list[int
     missing = slots - sum(result)
     open_ones = [n for n, (_, _, most) in enumerate(wanted) if result[n] < most]
 
-    def turn(n: int) -> tuple[bool, bool, float, int]:
+    def priority(n: int) -> tuple[bool, bool, float, int]:
         share, load, _ = wanted[n]
         rest = share - result[n]
         return rest <= _EPSILON, load <= result[n], -rest, n
 
-    for n in sorted(open_ones, key=turn)[: max(0, missing)]:
+    for n in sorted(open_ones, key=priority)[: max(0, missing)]:
         result[n] += 1
     return result

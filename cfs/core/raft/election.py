@@ -1,33 +1,35 @@
-"""When a replica campaigns, how it votes, and how one attempt to be elected is counted.
+"""Raft elections: timers, voting and vote counting.
 
-A campaign asks first whether it would win (pre-vote: nobody's term changes), then for votes. The
-candidate's own vote counts only when it is durable: were it forgotten in a crash, the restarted
-candidate could lead the same term a second time with another log.
+A campaign first asks whether it would win (a pre-vote, which changes no term), then asks for votes.
+The candidate's own vote counts only once it is durable. If a crash lost it, the restarted candidate
+could lead the same term a second time with a different log.
 
-A replica whose log lost its tail is *doubtful*: what is gone may have been acknowledged, entries
-and votes alike. The rules, and why they are safe:
+A replica whose log lost its tail is *recovering* (`doubtful`): it may have acknowledged the lost
+entries and votes. These are the rules, and why they are safe:
 
-* It goes on, durably before anything it promises, in a term beyond every one the tail can have
-  told of (`TERMS_LOST_MAX`). So it never votes again in a term whose vote it forgot, and no leader
-  that counted its lost entries can count anything more from it: that leader's term is over here.
-  Never two leaders in a term, whoever lost how much; nor a learner with entries of a term that is
-  used twice. Chance in the leap covers a second loss that takes the leap itself along.
-* Its grants say so, and are worth nothing to a majority. For a quorum of *sure* grants the usual
-  argument holds: it meets every quorum that committed something in a replica that still has it,
-  and that one grants only a log that has it too.
-* With all tails lost such a quorum can never come about. So also those win who have the grant of
-  *every* voter of both halves, under the same check of logs: whatever is left of an entry that
-  was committed is left on some voter, a lost tail leaves a prefix of what was, so the log that
-  beats all others has it. (What every holder among the voters lost is lost, doubts or not. A tail
-  that held the addition of a voter *and* what only that voter still has is beyond this rule.)
-* A replica that is made where there was none is doubtful as well, but leaves no term: one that was
-  removed there may have acknowledged what this one does not know, and whoever was cut off before
-  still counts it among the voters.
-* The doubt ends when an entry of the present term is known to be committed here
-  (`Replica.settle_doubt`). A commit index alone proves nothing: a new leader's is old.
+* Before it promises anything, it durably jumps to a term beyond any that the tail can have
+  contained (`TERMS_LOST_MAX`). It therefore never votes again in a term whose vote it forgot, and a
+  leader that counted its lost entries can count nothing more from it, because that leader's term
+  has ended here. However much is lost, no term has two leaders, and no learner has entries of a
+  term that was used twice. The jump is randomised to cover a second loss that erases the jump
+  itself.
+* Its grants are marked and do not count towards a majority. For a quorum of unmarked grants the
+  usual argument holds: it intersects every quorum that committed an entry in a replica that still
+  has the entry, and that replica votes only for a log that has it too.
+* If all tails are lost, such a quorum can never form. A candidate therefore also wins with the
+  grant of *every* voter in both halves of the configuration, under the same log check. Any
+  surviving committed entry is on some voter, and losing a tail leaves a prefix, so the log that
+  beats all others contains it. (An entry lost by every voter that held it is lost regardless. The
+  rule does not cover a tail that held both the addition of a voter and entries that only that voter
+  still has.)
+* A newly created replica is also recovering, but does not skip terms. A replica removed from that
+  node earlier may have acknowledged entries that this one lacks, and a node partitioned before the
+  removal still counts it as a voter.
+* Recovery ends when an entry of the current term is known to be committed here
+  (`Replica.settle_doubt`). A commit index alone proves nothing, because a new leader's is stale.
 
-With a voter gone for good and a quorum of sure ones lacking, nobody is elected: that voter may hold
-the only copy. `Campaign.waits_for` names it.
+If a voter is permanently lost and there is no quorum of intact replicas, no leader is elected,
+because that voter may hold the only copy. `Campaign.waits_for` names it.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ from cfs.core.raft.replica import Replica
 from cfs.core.raft.settings import Settings
 
 TERMS_LOST_MAX = 1 << 20
-"""Terms a lost tail may have advanced: each takes a round among voters, a tail is milliseconds."""
+"""The most terms that a lost log tail can span.
+
+Each term takes a round of voting, and a tail covers only milliseconds.
+"""
 
 _MASK = (1 << 64) - 1
 
@@ -52,13 +57,13 @@ class ElectionTimer:
     A start counts as hearing: a promise given before a crash is kept.
     """
 
-    __slots__ = ("_fresh", "_led_ms", "_random", "_settings", "deadline_ms", "heard_ms")
+    __slots__ = ("_fresh", "_random", "_settings", "_stepped_down_ms", "deadline_ms", "heard_ms")
 
     def __init__(self, settings: Settings, seed: int) -> None:
         self._settings = settings
         self._random = seed & _MASK
         self._fresh = True
-        self._led_ms = 0
+        self._stepped_down_ms = 0
         self.heard_ms = 0
         self.deadline_ms = 0
 
@@ -67,7 +72,7 @@ class ElectionTimer:
         self._fresh = True
 
     def tick(self, now_ms: int) -> None:
-        """Stamp what was heard since the last tick."""
+        """Record the time of any leader contact since the last tick."""
         if self._fresh:
             self._fresh = False
             self.heard_ms = now_ms
@@ -79,20 +84,20 @@ class ElectionTimer:
         self.deadline_ms = now_ms + low + self._next_random() % (high - low + 1)
 
     def protects(self, now_ms: int) -> bool:
-        """Say whether a leader was heard too recently to vote for another."""
+        """Return whether a leader was heard too recently to vote for another."""
         return self._fresh or now_ms - self.heard_ms < self._settings.election_ms_min
 
     def ceased_to_lead(self, now_ms: int) -> None:
-        """Note that this replica led until now."""
-        self._led_ms = now_ms
+        """Record that this replica has just stepped down as leader."""
+        self._stepped_down_ms = now_ms
         self.restart(now_ms)
 
     def silent_ms(self, now_ms: int) -> int:
-        """Give for how long, at least, it has neither heard a leader nor been one."""
-        return 0 if self._fresh else now_ms - max(self.heard_ms, self._led_ms)
+        """Return the minimum time since this replica last heard from a leader or was one."""
+        return 0 if self._fresh else now_ms - max(self.heard_ms, self._stepped_down_ms)
 
     def terms_lost_max(self) -> int:
-        """Draw how many terms to leave behind: never fewer than a tail can have held."""
+        """Draw the number of terms to skip, at least as many as a lost log tail can span."""
         return TERMS_LOST_MAX + self._next_random() % TERMS_LOST_MAX
 
     def _next_random(self) -> int:
@@ -105,7 +110,7 @@ class ElectionTimer:
 
 
 def answer_pre_vote(replica: Replica, message: PreVote, *, willing: bool) -> None:
-    """Say whether this replica would vote; `willing`: no lease forbids it."""
+    """Reply to a pre-vote; `willing` means that no leader lease forbids the vote."""
     granted = (
         willing
         and message.term > replica.term
@@ -124,7 +129,10 @@ def answer_pre_vote(replica: Replica, message: PreVote, *, willing: bool) -> Non
 
 
 def answer_vote(replica: Replica, message: Vote, *, willing: bool, silent_ms: int) -> bool:
-    """Vote, once and durably, for a candidate of this term whose log is as good; say if it did."""
+    """Handle a vote request and return whether it was granted.
+
+    A replica votes once per term, durably, for a candidate whose log is at least as up to date.
+    """
     granted = (
         willing
         and message.term == replica.term
@@ -150,7 +158,7 @@ def answer_vote(replica: Replica, message: Vote, *, willing: bool, silent_ms: in
 
 
 class Campaign:
-    """One attempt: a pre-vote (`pre`) or a vote, in the replica's term."""
+    """One election attempt: a pre-vote (`pre`) or a vote in the replica's term."""
 
     __slots__ = ("_doubtful", "_replica", "_votes", "own_save_number", "pre", "silent_ms")
 
@@ -162,24 +170,24 @@ class Campaign:
         self._doubtful: set[int] = set()
         self.pre = pre
         self.silent_ms = 0 if transfer else silent_ms
-        """For how long no voter that granted this had heard a leader when it did."""
+        """The shortest time without a leader among the voters that granted their vote."""
         self.own_save_number = 0
-        """The `Save` that makes the own vote durable."""
+        """The number of the `Save` that makes the candidate's own vote durable."""
         if pre:
             replica.leader = None
             self._grant_own()
         else:
             replica.enter_term(replica.term + 1, vote=replica.node)
             self.own_save_number = replica.save_number + 1
-        self._ask(transfer=transfer)
+        self._request_votes(transfer=transfer)
 
     def own_vote_saved(self, number: int) -> None:
-        """Count the own vote once the `Save` that holds it is durable."""
+        """Count the candidate's own vote once the `Save` that holds it is durable."""
         if not self.pre and number >= self.own_save_number:
             self._grant_own()
 
     def answered(self, reply: PreVoteReply | VoteReply) -> None:
-        """Count an answer; the first one of a voter stands."""
+        """Count a vote reply; only a voter's first reply counts."""
         if reply.sender not in self._votes:
             self._votes[reply.sender] = reply.granted
             if reply.doubtful:
@@ -188,17 +196,17 @@ class Campaign:
                 self.silent_ms = min(self.silent_ms, reply.silent_ms)
 
     def outcome(self) -> Outcome:
-        """Say where it stands; never won without the own, durable vote."""
+        """Return the election's outcome; winning requires the candidate's own durable vote."""
         config, votes = self._replica.config, self._votes
         sure = joint_vote(config, {v: votes[v] and v not in self._doubtful for v in votes})
         if sure is Outcome.WON or unanimous(config, votes):
             return Outcome.WON if self._replica.node in votes else Outcome.PENDING
-        # Refused by anyone, it cannot be everyone's; while nobody refuses it still may.
+        # A unanimous win remains possible until some voter refuses.
         return Outcome.PENDING if all(votes.values()) else sure
 
     @property
     def waits_for(self) -> tuple[int, ...]:
-        """Voters whose grant is lacking, when a doubtful one is counted and so all must grant."""
+        """The voters still needed when a recovering replica's grant makes unanimity necessary."""
         votes = self._votes
         if not any(votes[voter] for voter in self._doubtful):
             return ()
@@ -210,7 +218,7 @@ class Campaign:
         if self._replica.doubtful:
             self._doubtful.add(self._replica.node)
 
-    def _ask(self, *, transfer: bool) -> None:
+    def _request_votes(self, *, transfer: bool) -> None:
         replica, log = self._replica, self._replica.log
         for peer in sorted(voters_of(replica.config) - {replica.node}):
             if self.pre:

@@ -1,4 +1,4 @@
-"""How a follower answers its leader: takes entries in, says how far the logs agree.
+"""The Raft follower role: appending entries and reporting how far the logs match.
 
 Owns the one AppendReply a step gives: however many Appends a step holds, their highest index is
 acknowledged once, after the Save.
@@ -21,7 +21,7 @@ class Follower:
         """Leader and index of the one AppendReply this step will give."""
 
     def append(self, message: Append) -> None:
-        """Take entries in, or say where the logs may still agree."""
+        """Append the leader's entries, or reject them with a hint of where the logs may match."""
         replica, log = self._replica, self._replica.log
         entries, previous_index = message.entries, message.previous_index
         last_index = previous_index + len(entries)
@@ -41,7 +41,7 @@ class Follower:
         self.acknowledge(message.sender, last_index)
 
     def _without_known(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Give the entries from the first unknown one on, having cut what contradicts it."""
+        """Truncate any conflicting suffix and return the entries that are not yet in the log."""
         replica = self._replica
         start = replica.log.conflict(entries)
         if start is None:
@@ -65,7 +65,7 @@ class Follower:
         )
 
     def beat(self, message: Beat) -> None:
-        """Answer a heartbeat at once: the promise in it is the timer's, nothing to save."""
+        """Reply to a heartbeat immediately; the lease promise needs only the timer, no save."""
         replica = self._replica
         if message.commit > replica.commit:
             replica.commit_to(min(message.commit, replica.log.last_index))
@@ -80,7 +80,7 @@ class Follower:
         )
 
     def refuse(self, sender: int) -> None:
-        """Tell a leader of an earlier term that its time is over."""
+        """Notify a leader of an earlier term that it is stale."""
         self._reject(sender, self._replica.log.last_index, 0)
 
     def acknowledge(self, leader: int, index: int) -> None:
@@ -90,11 +90,11 @@ class Follower:
         self._acknowledge = (leader, index)
 
     def forget(self) -> None:
-        """Drop the promise: the term it was for is over."""
+        """Drop the pending acknowledgement because its term has ended."""
         self._acknowledge = None
 
     def flush(self) -> None:
-        """Send the promise, if one is due."""
+        """Send the pending acknowledgement, if there is one."""
         if self._acknowledge is None:
             return
         leader, index = self._acknowledge

@@ -1,4 +1,4 @@
-"""What a leader does in its term: replicate, commit, prove that it still leads, hand over.
+"""The Raft leader role: replication, commitment, leases and leadership transfer.
 
 Exists from election to resignation, so nothing of one term can leak into another. Invariants:
 
@@ -39,25 +39,33 @@ from cfs.core.raft.reads import Reads
 from cfs.core.raft.replica import Replica
 
 _DEPARTURE_ELECTIONS = 3
-"""A peer that left is told so for so many of the longest election timeouts; when it asks, again."""
+"""How many maximum election timeouts a leader keeps notifying a removed peer.
+
+The period restarts if the peer campaigns later.
+"""
 _ROUNDS_MAX = 256
-"""Rounds whose sending time is remembered; an answer to an older one is worth nothing."""
+"""The number of heartbeat rounds whose send time is kept; older ones extend no lease."""
 
 
 class Leadership:
-    """One term of leading."""
+    """The state of a Raft leader for one term."""
 
     def __init__(self, replica: Replica, *, silent_ms: int) -> None:
         self._replica = replica
         lease_ms = replica.settings.election_ms_min - replica.settings.lease_margin_ms
         self.others_over_ms = replica.now_ms + min(0, lease_ms - silent_ms)
-        """When no earlier leader answered reads any more. Its last lease or round was granted by a
-        quorum, which holds a voter of this one, silent for `silent_ms` when it voted; after a
-        transfer (silent for 0) the lease was void before."""
+        """The time by which every earlier leader had stopped serving reads.
+
+        The quorum that granted its last lease or round includes one of this leader's voters, which
+        had heard nothing for `silent_ms` when it voted. After a transfer (`silent_ms` 0), the lease
+        was already void.
+        """
         self.peers: dict[int, Progress] = {}
         self._departing: dict[int, int] = {}
-        """Peers that are no members any more, and until when they are told so: their replicas stay
-        until they know that they were removed."""
+        """Removed peers, each with the deadline for notifying it of its removal.
+
+        Their replicas remain until they learn that they were removed.
+        """
         self.reads = Reads(replica)
         self.resigned = False
         """The machine must make this replica a follower."""
@@ -73,7 +81,7 @@ class Leadership:
         self._follow_config()
         self._add(EntryKind.EMPTY, b"")
 
-    # --- what the host asks ---------------------------------------------------------------------
+    # --- requests from the host
 
     def propose(self, event: Propose) -> None:
         """Append a command, or drop it."""
@@ -106,12 +114,12 @@ class Leadership:
         self._transfer_deadline_ms = replica.now_ms + replica.settings.election_ms_min
         self._hand_over_if_ready()
 
-    # --- what happens ---------------------------------------------------------------------------
+    # --- events
 
     def tick(self, missed_ms: int = 0) -> None:
-        """Beat when due; resign when no quorum was heard for the longest election timeout.
+        """Send heartbeats when due; step down after an election timeout without a quorum.
 
-        And when the own disk stands still: what others have committed is not applied here then.
+        Also step down if the local disk hangs, since committed entries cannot be applied then.
         """
         replica, now_ms = self._replica, self._replica.now_ms
         for progress in self.peers.values() if missed_ms else ():
@@ -129,13 +137,13 @@ class Leadership:
             del self._departing[peer], self.peers[peer]
 
     def campaigned(self, peer: int) -> None:
-        """Hear that a replica wants to lead; if it is no member, have it learn that."""
+        """Handle a peer's campaign; if it is not a member, notify it of its removal."""
         if peer not in self.peers and self._replica.commit >= self._own_from:
             self.peers[peer] = Progress(self._replica.log.last_index + 1, self._replica.now_ms)
-            self._see_off(peer)
+            self._start_departure(peer)
 
     def append_answered(self, reply: AppendReply) -> None:
-        """Learn how far a peer's log agrees."""
+        """Update a peer's replication progress from its append reply."""
         progress = self.peers.get(reply.sender)
         if progress is None:
             return
@@ -155,7 +163,7 @@ class Leadership:
                 self._hand_over_if_ready()
 
     def beat_answered(self, reply: BeatReply) -> None:
-        """Learn that a peer followed when a round was sent."""
+        """Record a heartbeat reply, which extends the lease and may confirm reads."""
         progress = self.peers.get(reply.sender)
         if progress is None:
             return
@@ -170,10 +178,10 @@ class Leadership:
                 config = self._replica.config
                 self.reads.confirmed(joint_value(config, self._acked_round))
         if progress.beat_answered() and progress.state is ProgressState.REPLICATE:
-            self._ask_again(reply.sender, progress)
+            self._probe_pipeline(reply.sender, progress)
 
     def snapshot_sent(self, peer: int, *, ok: bool) -> None:
-        """Go on with a peer whose snapshot stream ended."""
+        """Resume replication to a peer whose snapshot stream has ended."""
         if (progress := self.peers.get(peer)) is not None:
             progress.snapshot_ended(ok=ok)
 
@@ -184,7 +192,7 @@ class Leadership:
             self._send_entries(event.peer, previous_index, event.previous_term, event.entries)
 
     def advance(self) -> None:
-        """Commit what a quorum holds durably."""
+        """Commit the entries that a quorum holds durably."""
         replica = self._replica
         index = joint_value(replica.config, self._match_index)
         if index <= replica.commit or replica.log.term_at(index) != replica.term:
@@ -202,7 +210,7 @@ class Leadership:
             self._leave(config.voters)
 
     def flush(self) -> None:
-        """Send what is due: reads' answers, heartbeats, and one pipeline of Appends per peer."""
+        """Send pending read replies, heartbeats, and pipelined Appends for each peer."""
         replica = self._replica
         if self.reads.has_new and replica.commit >= self._own_from:
             if self.lease_holds():
@@ -221,7 +229,7 @@ class Leadership:
                 self._feed(peer, progress)
 
     def lease_holds(self) -> bool:
-        """Say whether no other leader can have been elected as of the last Tick."""
+        """Return whether no other leader can have been elected as of the last Tick."""
         replica, settings = self._replica, self._replica.settings
         if not settings.lease_reads or self._lease_void:
             return False
@@ -230,10 +238,10 @@ class Leadership:
         return replica.now_ms - acked_ms < lease_ms
 
     def needed_after(self) -> int:
-        """Give the index after which some peer still needs the log."""
+        """Return the index after which some peer still needs the log."""
         return min((p.needs_after() for p in self.peers.values()), default=self._replica.applied)
 
-    # --- within ---------------------------------------------------------------------------------
+    # --- internals
 
     def _add(self, kind: EntryKind, data: bytes) -> int:
         replica = self._replica
@@ -243,11 +251,11 @@ class Leadership:
         return entry.index
 
     def _follow_config(self) -> None:
-        """Keep one progress for each other member of the configuration, and those that depart."""
+        """Keep a progress record for every other member and every departing peer."""
         replica = self._replica
         wanted = members_of(replica.config) - {replica.node}
         for peer in sorted(self.peers.keys() - wanted - self._departing.keys()):
-            self._see_off(peer)
+            self._start_departure(peer)
         for peer in wanted & self._departing.keys():  # its replica may be another one by now
             del self._departing[peer], self.peers[peer]
         for peer in sorted(wanted - self.peers.keys()):
@@ -259,7 +267,7 @@ class Leadership:
         replica = self._replica
         return tuple(voter for voter in replica.config.voters if voter != replica.node)
 
-    def _see_off(self, peer: int) -> None:
+    def _start_departure(self, peer: int) -> None:
         settings = self._replica.settings
         for_ms = _DEPARTURE_ELECTIONS * settings.election_ms_max
         self._departing[peer] = self._replica.now_ms + for_ms
@@ -313,7 +321,7 @@ class Leadership:
             self._send_append(peer, progress, entries)
             progress.sent(entries[-1].index if entries else 0, size)
 
-    def _ask_again(self, peer: int, progress: Progress) -> None:
+    def _probe_pipeline(self, peer: int, progress: Progress) -> None:
         """Find out whether the pipeline was lost: an empty Append at its end is rejected then."""
         if progress.next_index <= self._replica.log.base_index:
             progress.rejected(progress.match_index)
@@ -358,7 +366,7 @@ class Leadership:
         )
 
     def _leave(self, voters: tuple[int, ...]) -> None:
-        """Resign: these go on without this replica."""
+        """Step down and ask the most up-to-date of these voters to campaign."""
         best = max(voters, key=lambda voter: (self.peers[voter].match_index, -voter))
         self._order_election(best)
         self.resigned = True

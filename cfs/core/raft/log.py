@@ -14,7 +14,7 @@ from cfs.core.raft.settings import ENTRY_OVERHEAD_BYTES
 
 
 def entry_bytes(entry: Entry) -> int:
-    """Give what an entry counts against the bounds."""
+    """Return the size of a log entry for the purpose of byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
@@ -33,7 +33,7 @@ class Log:
         return self.base_index + 1
 
     def reset(self, base_index: int, base_term: int) -> None:
-        """Forget everything; the next entry follows `(base_index, base_term)`."""
+        """Discard the log; the next entry follows `(base_index, base_term)`."""
         self._entries: list[Entry] = []
         self.base_index = self.last_index = base_index
         self.base_term = self.last_term = base_term
@@ -62,7 +62,7 @@ class Log:
         self.last_term = self._entries[-1].term if self._entries else self.base_term
 
     def compact(self, index: int) -> None:
-        """Make `index` the base; nothing happens when it is at or before the base."""
+        """Discard the entries up to `index`; does nothing if they are already compacted."""
         if index <= self.base_index:
             return
         term = self.term_at(index)
@@ -73,20 +73,20 @@ class Log:
         self.base_index, self.base_term = index, term
 
     def term_at(self, index: int) -> int | None:
-        """Give the term of the entry at `index` (or of the base); None outside the window."""
+        """Return the term of the entry at `index` (or of the base); None outside the window."""
         position = index - self.base_index - 1
         if position >= 0:
             return self._entries[position].term if position < len(self._entries) else None
         return self.base_term if position == -1 else None
 
     def between(self, start: int, end: int) -> tuple[Entry, ...]:
-        """Give the entries with `start <= index < end`, all within the window."""
+        """Return the entries with `start <= index < end`, all within the window."""
         assert start > self.base_index, (start, self.base_index)
         first = self.base_index + 1
         return tuple(self._entries[start - first : end - first])
 
     def batch(self, start: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
-        """Give entries from `start` on within `bytes_max` (at least one), and their bytes."""
+        """Return entries from `start` on within `bytes_max` (at least one), and their bytes."""
         position = start - self.base_index - 1
         assert position >= 0, (start, self.base_index)
         end, size, entries = position, 0, self._entries
@@ -99,27 +99,27 @@ class Log:
         return tuple(entries[position:end]), size
 
     def conflict(self, entries: Sequence[Entry]) -> int | None:
-        """Give the index of the first of `entries` that is missing here or has another term."""
+        """Return the index of the first of `entries` that is missing here or has another term."""
         for entry in entries:
             if self.term_at(entry.index) != entry.term:
                 return entry.index
         return None
 
     def last_at_most(self, index: int, term: int) -> tuple[int, int]:
-        """Give the last `(index, term)` not after either bound: where two logs may still agree.
+        """Return the last `(index, term)` within both bounds, where two logs may still match.
 
         Never goes below the base: what is there is committed or unknown.
         """
         index = min(index, self.last_index)
         while index > self.base_index:
-            found = self._entries[index - self.base_index - 1].term
-            if found <= term:
-                return index, found
+            entry_term = self._entries[index - self.base_index - 1].term
+            if entry_term <= term:
+                return index, entry_term
             index -= 1
         return self.base_index, self.base_term
 
     def tail_start(self, index: int, bytes_max: int) -> int:
-        """Give the lowest start for which the entries `start..index` fit into `bytes_max`."""
+        """Return the lowest start for which the entries `start..index` fit into `bytes_max`."""
         size = 0
         position = min(index, self.last_index) - self.base_index - 1
         while position >= 0:
@@ -130,5 +130,5 @@ class Log:
         return self.base_index + position + 2
 
     def is_current(self, last_index: int, last_term: int) -> bool:
-        """Say whether a log that ends there is at least as complete as this one."""
+        """Return whether a log with this last entry is at least as up to date as this one."""
         return (last_term, last_index) >= (self.last_term, self.last_index)

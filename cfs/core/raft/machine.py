@@ -1,11 +1,11 @@
-"""The Raft machine of one replica: hears events, decides, says what the host must do.
+"""The Raft state machine of one replica: consumes events and returns effects.
 
 Decides the role and answers as a follower; a candidate's attempt is `election.Campaign`, a
 leader's term `leadership.Leadership`. What must hold (each has a checker in
 `tests/model/test_raft.py`): one leader a term; logs that agree at an index agree before it; what
 is committed is in every later leader's log; replicas apply the same entries in the same order.
 
-What the host owes beside the contract in `message`:
+In addition to the contract in `message`, the host guarantees:
 
 * a `Tick` with the present time first in every batch that holds a `Read`: the lease is judged at
   the last Tick, and `Settings.lease_margin_ms` is all that covers a later one;
@@ -61,14 +61,16 @@ from cfs.core.raft.view import View
 
 
 class Machine(View):
-    """One replica of a group; synchronous, knows no clock and no disk.
+    """One replica of a Raft group; synchronous, with no clock and no disk access.
 
-    `applied` is what the host's state durably holds; `Apply` goes on after it. `snapshot` is the
-    log's base as `base` gave it, `entries` what follows. `doubtful`: the log lost a tail, now or
-    before a restart since which the machine was still `doubtful`; its votes then count less
-    (`election`), and the host must remember it until the machine says otherwise. `new`: it begins
-    with nothing, where one that was removed may have voted and acknowledged: it is doubtful, too.
-    Raises Corrupt when log and state do not belong together.
+    `applied` is the index that the host's state durably holds, and `Apply` continues after it.
+    `snapshot` is the log's base as returned by `base`, and `entries` follow it.
+
+    `doubtful` means that the log lost a tail, either now or before an earlier restart from which
+    the replica has not yet recovered. Its votes then count less (`election`), and the host must
+    persist the flag until the machine clears it. `new` means that the replica starts empty where a
+    removed one may have voted and acknowledged entries, so it is recovering too. Raises Corrupt if
+    the log and the state do not match.
     """
 
     def __init__(
@@ -100,21 +102,21 @@ class Machine(View):
             replica.doubt(self._timer.terms_lost_max())
         replica.doubtful |= new
         self._ticked = False
-        self._told_role: tuple[str, int, int | None] = ("", -1, None)
-        self._told_config: Config | None = None
+        self._reported_role: tuple[str, int, int | None] = ("", -1, None)
+        self._reported_config: Config | None = None
 
     def entries_after(self, index: int) -> tuple[Entry, ...]:
-        """Give the entries of the log from `index` + 1 on; `index` is not before the base."""
+        """Return the log entries after `index`, which must not precede the log's base."""
         log = self._replica.log
         return log.between(index + 1, log.last_index + 1)
 
     def step(self, event: Event) -> list[Effect]:
-        """Take one event in; give the effects, to be executed in order."""
+        """Process one event and return the effects, to be executed in order."""
         self._take(event)
         return self._flush()
 
     def step_many(self, events: Iterable[Event]) -> list[Effect]:
-        """Take events in; give one Save and one Append per peer for all of them."""
+        """Process several events, combining them into one Save and one Append per peer."""
         for event in events:
             self._take(event)
         return self._flush()
@@ -285,7 +287,7 @@ class Machine(View):
                 assert_never(message)
 
     def _in_own_term(self, reply: AnyMessage) -> bool:
-        """Follow a later term that a reply shows; say whether the reply is of the own one."""
+        """Return whether a reply is from the current term; step down if its term is newer."""
         if reply.term > self._replica.term:
             self._follow(reply.term, None)
             return False
@@ -304,9 +306,9 @@ class Machine(View):
         return True
 
     def _is_willing(self, *, transfer: bool) -> bool:
-        """Say whether no leader's lease forbids to vote.
+        """Return whether this replica may vote without violating a leader's lease.
 
-        A leader never does: it resigns by check-quorum.
+        A leader never may; it steps down through check-quorum.
         """
         if transfer:
             return True
@@ -338,7 +340,7 @@ class Machine(View):
     # --- effects --------------------------------------------------------------------------------
 
     def _flush(self) -> list[Effect]:
-        """Give the effects: notices, what may go at once, Apply, Save, what must wait for it."""
+        """Return the effects: notices, immediate sends, Apply, Save, then dependent sends."""
         replica = self._replica
         if self._leadership is not None:
             self._leadership.flush()
@@ -362,10 +364,10 @@ class Machine(View):
         replica = self._replica
         effects: list[Effect] = []
         role = (self.role, replica.term, replica.leader)
-        if role != self._told_role:
-            self._told_role = role
+        if role != self._reported_role:
+            self._reported_role = role
             effects.append(RoleChanged(role=role[0], term=role[1], leader=role[2]))
-        if replica.config is not self._told_config:
-            self._told_config = replica.config
+        if replica.config is not self._reported_config:
+            self._reported_config = replica.config
             effects.append(ConfigChanged(config=replica.config))
         return effects

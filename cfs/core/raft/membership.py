@@ -1,17 +1,17 @@
-"""Who is in the group: the history of configurations in the log, and how to get to another one.
+"""Raft membership: the configurations in the log and the transitions between them.
 
-A configuration is in force from the moment its entry is *appended*, committed or not; when the
-entry is truncated the one before is in force again. At most one is uncommitted at a time (the
-leader sees to that). One voter more or less is a single step: old and new majorities overlap.
-Anything else goes through a joint configuration, in which both majorities must agree, and which
-its leader leaves by itself once it is committed.
+A configuration takes effect when its entry is *appended*, committed or not. If the entry is
+truncated, the previous one applies again. The leader ensures that at most one is uncommitted.
+Adding or removing one voter is a single step, because the old and new majorities overlap. Any other
+change goes through a joint configuration, in which both majorities must agree, and which the leader
+leaves automatically once it is committed.
 
 The data of a CONFIG entry:
 
     byte 0   version, 1
     byte 1.. msgpack array [voters, learners, outgoing], as `message.Config`
 
-Log and wire have it under a checksum: another version is no damage.
+It is checksummed in the log and on the wire, so an unknown version is not corruption.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _DECODER = msgspec.msgpack.Decoder(Config)
 
 
 def encode_config(config: Config) -> bytes:
-    """Give the data of a CONFIG entry."""
+    """Encode a membership configuration as the data of a CONFIG entry."""
     return _VERSION + _ENCODER.encode(config)
 
 
@@ -46,7 +46,7 @@ def decode_config(data: bytes) -> Config:
 def next_config(
     current: Config, voters: tuple[int, ...], learners: tuple[int, ...]
 ) -> Config | None:
-    """Give the configuration to append on the way to the wanted one; None if it makes no sense."""
+    """Return the next configuration towards the requested membership; None if invalid."""
     wanted_voters, wanted_learners = set(voters), set(learners)
     if (
         not wanted_voters
@@ -64,22 +64,22 @@ def next_config(
 
 
 def leave_joint(config: Config) -> Config:
-    """Give what follows a joint configuration."""
+    """Return the configuration that follows a joint configuration."""
     return Config(voters=config.voters, learners=config.learners)
 
 
 def voters_of(config: Config) -> set[int]:
-    """Give everyone whose vote counts in either half."""
+    """Return all voters in either half of a configuration."""
     return {*config.voters, *config.outgoing}
 
 
 def members_of(config: Config) -> set[int]:
-    """Give everyone the log is replicated to."""
+    """Return all nodes to which the log is replicated."""
     return {*config.voters, *config.outgoing, *config.learners}
 
 
 class Membership:
-    """The configurations the log holds, each with the index it is in force from."""
+    """The configurations in the log, each with the index at which it takes effect."""
 
     __slots__ = ("_history",)
 
@@ -88,16 +88,16 @@ class Membership:
 
     @property
     def current(self) -> Config:
-        """The configuration in force."""
+        """The current membership configuration."""
         return self._history[-1][1]
 
     @property
     def current_index(self) -> int:
-        """Index of the entry that the configuration in force came from."""
+        """The log index of the current configuration."""
         return self._history[-1][0]
 
     def at(self, index: int) -> Config:
-        """Give the configuration in force as of `index`, at or after the base."""
+        """Return the configuration as of `index`, which must not precede the log's base."""
         for start, config in reversed(self._history):
             if start <= index:
                 return config
@@ -115,7 +115,7 @@ class Membership:
             self._history.pop()
 
     def compact(self, index: int) -> None:
-        """Forget the configurations that were no longer in force at `index`."""
+        """Discard the configurations that were already superseded at `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]
 

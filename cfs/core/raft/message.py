@@ -1,4 +1,4 @@
-"""What a Raft machine hears and what it asks for: messages, events, effects, bytes on the wire.
+"""The messages, events and effects of a Raft machine, and their wire encoding.
 
 One machine per replica of a group. The host calls `machine.step(event)` and executes the effects
 **in order**. The contract:
@@ -28,15 +28,15 @@ _FORMAT = Format("a message or an entry of a Raft group", "it is refused", level
 
 
 class EntryKind(enum.IntEnum):
-    """What an entry carries."""
+    """The type of a Raft log entry."""
 
     COMMAND = 0
     CONFIG = 1
     EMPTY = 2
     LEVEL = 3
-    """From here on the group is at the level that the data's byte says; see `cfs.core.levels`."""
+    """Raises the group's feature level to the value of the data byte."""
     MARK = 4
-    """A moment that is remembered, by the number in the data; see `fs.meta.state.tracker`."""
+    """Marks the recovery point whose number is in the data; see `fs.meta.state.tracker`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -57,7 +57,7 @@ class Config(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a snapshot replaces: everything up to `index`."""
+    """The last index, term and membership that a Raft snapshot covers."""
 
     index: int
     term: int
@@ -65,13 +65,13 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class HardState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What a replica must not forget."""
+    """The persistent state of a Raft replica."""
 
     term: int = 0
     vote: int = 0
     """Node voted for in `term`; 0: none."""
     commit: int = 0
-    """May lag; an optimisation for restart."""
+    """The commit index, which may lag; it only speeds up a restart."""
 
 
 # --- messages between replicas -------------------------------------------------------------------
@@ -87,7 +87,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=Tr
 
 
 class PreVote(Message, frozen=True, kw_only=True, tag=1):
-    """Would you vote for me? Changes nothing at the receiver."""
+    """A pre-vote request, which changes nothing at the receiver."""
 
     last_index: int
     last_term: int
@@ -102,7 +102,7 @@ class PreVoteReply(Message, frozen=True, kw_only=True, tag=2):
 
 
 class Vote(Message, frozen=True, kw_only=True, tag=3):
-    """Vote for me in this term. `transfer`: the leader asked for it, leases do not protect."""
+    """A vote request; `transfer` marks a leadership transfer, which overrides leases."""
 
     last_index: int
     last_term: int
@@ -112,7 +112,7 @@ class Vote(Message, frozen=True, kw_only=True, tag=3):
 class VoteReply(Message, frozen=True, kw_only=True, tag=4):
     """The answer to a vote request. `doubtful`: from a log that lost its tail (see `election`).
 
-    `silent_ms`: for how long, at least, the voter had neither heard a leader nor led itself.
+    `silent_ms`: for how long, at least, the voter had neither heard a leader nor been one.
     """
 
     granted: bool
@@ -130,7 +130,7 @@ class Append(Message, frozen=True, kw_only=True, tag=5):
 
 
 class AppendReply(Message, frozen=True, kw_only=True, tag=6):
-    """`index`: matched up to here, or with `rejected` where to try next (`hint_term` its term)."""
+    """An append reply: the matched `index` or, if `rejected`, the index and term to try."""
 
     index: int
     rejected: bool = False
@@ -163,7 +163,7 @@ _DECODER = msgspec.msgpack.Decoder(AnyMessage)
 
 
 def encode(message: AnyMessage) -> bytes:
-    """Give the bytes of a message."""
+    """Encode a Raft message."""
     return _ENCODER.encode(message)
 
 
@@ -181,10 +181,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tick(Event, frozen=True, kw_only=True):
-    """Time is `now_ms` (monotonic, this host's).
+    """A clock event with the host's monotonic time.
 
-    `missed_ms`: for how long the host itself was stopped just before. What its peers said then is
-    still to be heard, so that time does not count as their silence.
+    `missed_ms` is how long the host itself was just stalled. Messages from that period are still
+    queued, so it does not count as silence from the peers.
     """
 
     now_ms: int
@@ -235,7 +235,7 @@ class Compact(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSent(Event, frozen=True, kw_only=True):
-    """Streaming to `peer` ended."""
+    """The snapshot stream to `peer` has ended."""
 
     peer: int
     ok: bool
@@ -253,7 +253,7 @@ class Backfill(Event, frozen=True, kw_only=True):
 
 
 class SnapshotRestored(Event, frozen=True, kw_only=True):
-    """The host installed a snapshot, durably; the log restarts after it. `sender`: who sent it."""
+    """The host durably installed a snapshot from `sender`; the log restarts after it."""
 
     meta: SnapshotMeta
     sender: int
@@ -322,14 +322,14 @@ class ReadReady(Effect, frozen=True, kw_only=True):
 
 
 class ReadFailed(Effect, frozen=True, kw_only=True):
-    """Leadership was lost or never there."""
+    """A read failed because this replica is not, or is no longer, the leader."""
 
     token: int
     leader: int | None
 
 
 class RoleChanged(Effect, frozen=True, kw_only=True):
-    """`role`: follower, candidate, leader, learner. `leader`: who leads `term`, if known."""
+    """The replica's role (follower, candidate, leader, learner), term or leader changed."""
 
     role: str
     term: int
@@ -337,7 +337,7 @@ class RoleChanged(Effect, frozen=True, kw_only=True):
 
 
 class ConfigChanged(Effect, frozen=True, kw_only=True):
-    """The membership in force."""
+    """The group's current membership has changed."""
 
     config: Config
 

@@ -1,4 +1,4 @@
-"""What a leader knows about one peer's log, and how much it may send.
+"""A leader's replication state and flow control for one peer.
 
     PROBE      where the logs agree is not known: one Append at a time, `next_index` goes down
     REPLICATE  they agree up to `match_index`: Appends are pipelined, bounded in number and bytes
@@ -14,11 +14,11 @@ import enum
 from collections import deque
 
 NEVER_MS = -(1 << 60)
-"""Earlier than every clock reading."""
+"""A timestamp earlier than every clock reading."""
 
 
 class ProgressState(enum.Enum):
-    """How a peer is fed."""
+    """The mode of replication to a peer."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -26,7 +26,7 @@ class ProgressState(enum.Enum):
 
 
 class Progress:
-    """One peer, as its leader sees it."""
+    """The leader's replication state for one peer."""
 
     __slots__ = (
         "_inflight",
@@ -65,7 +65,7 @@ class Progress:
         return len(self._inflight)
 
     def may_send(self, count_max: int, bytes_max: int) -> bool:
-        """Say whether one more Append fits."""
+        """Return whether the in-flight limits allow another Append."""
         if self.state is ProgressState.REPLICATE:
             return len(self._inflight) < count_max and self.inflight_bytes < bytes_max
         return self.state is ProgressState.PROBE and not self.probing
@@ -82,21 +82,21 @@ class Progress:
             self.next_index = last_index + 1
 
     def accepted(self, index: int) -> bool:
-        """Note that the peer holds everything up to `index`; say whether that is news."""
+        """Record that the peer's log matches up to `index`; return whether that is progress."""
         self.quiet = False
-        news = index > self.match_index
-        if news:
+        advanced = index > self.match_index
+        if advanced:
             self.match_index = index
         if self.state is not ProgressState.REPLICATE:
             if self.state is ProgressState.SNAPSHOT and self.match_index < self.snapshot_index:
-                return news
+                return advanced
             self._become(ProgressState.REPLICATE, self.match_index + 1)
-            return news
+            return advanced
         inflight = self._inflight
         while inflight and inflight[0][0] <= index:
             self.inflight_bytes -= inflight.popleft()[1]
         self.next_index = max(self.next_index, self.match_index + 1)
-        return news
+        return advanced
 
     def rejected(self, index: int) -> None:
         """Note that the logs can agree at `index` at most: probe there.
@@ -131,7 +131,7 @@ class Progress:
         self.snapshot_index = base_index
 
     def snapshot_ended(self, *, ok: bool) -> None:
-        """Wait for the peer's word, or for two heartbeats, then probe behind the snapshot."""
+        """Wait for the peer's reply or two heartbeats, then probe just after the snapshot."""
         if self.state is not ProgressState.SNAPSHOT:
             return
         following = max(self.match_index, self.snapshot_index if ok else 0) + 1
@@ -139,7 +139,7 @@ class Progress:
         self.probing = True
 
     def needs_after(self) -> int:
-        """Give the index after which this peer needs the log."""
+        """Return the index after which this peer needs the log."""
         if self.state is ProgressState.SNAPSHOT:
             return max(self.match_index, self.snapshot_index)
         return self.match_index

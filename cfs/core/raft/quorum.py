@@ -1,4 +1,4 @@
-"""Arithmetic of majorities, plain and joint: what a quorum agrees on.
+"""Quorum arithmetic for simple and joint Raft configurations.
 
 Everything is one question: what is the highest value that a majority of the voters, and during
 joint consensus a majority of the outgoing ones too, has reached? For log indexes the answer is
@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable, Mapping
 from cfs.core.raft.message import Config
 
 UNBOUNDED = 1 << 62
-"""What no voters at all have reached: they hold nobody back."""
+"""The quorum value of an empty voter set, which imposes no limit."""
 
 
 class Outcome(enum.Enum):
-    """Where a vote stands."""
+    """The outcome of an election."""
 
     PENDING = "pending"
     WON = "won"
@@ -25,7 +25,7 @@ class Outcome(enum.Enum):
 
 
 def majority_value(voters: tuple[int, ...], value_of: Callable[[int], int]) -> int:
-    """Give the highest value that a majority of `voters` has reached."""
+    """Return the highest value that a majority of `voters` has reached."""
     if not voters:
         return UNBOUNDED
     values = sorted([value_of(voter) for voter in voters])
@@ -33,7 +33,7 @@ def majority_value(voters: tuple[int, ...], value_of: Callable[[int], int]) -> i
 
 
 def joint_value(config: Config, value_of: Callable[[int], int]) -> int:
-    """Give the highest value that a quorum of `config` has reached; both halves must."""
+    """Return the highest value that a quorum of `config` has reached; both halves must."""
     value = majority_value(config.voters, value_of)
     if config.outgoing:
         return min(value, majority_value(config.outgoing, value_of))
@@ -52,7 +52,7 @@ def majority_vote(voters: Iterable[int], votes: Mapping[int, bool]) -> Outcome:
 
 
 def unanimous(config: Config, votes: Mapping[int, bool]) -> bool:
-    """Say whether every voter of both halves granted."""
+    """Return whether every voter in both halves of a configuration granted its vote."""
     return all(votes.get(voter) for half in (config.voters, config.outgoing) for voter in half)
 
 

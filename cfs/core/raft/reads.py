@@ -27,21 +27,21 @@ class Reads:
 
     @property
     def count(self) -> int:
-        """Reads that wait."""
+        """The number of pending reads."""
         return self._count
 
     @property
     def has_new(self) -> bool:
-        """Say whether reads came that were not taken up yet."""
+        """Whether there are new reads that have no read index yet."""
         return bool(self._new)
 
     @property
     def has_waiting(self) -> bool:
-        """Say whether reads wait for a round."""
+        """Whether any reads are waiting for a heartbeat round."""
         return bool(self._waiting)
 
     def add(self, token: int) -> None:
-        """Take a read in, or fail it when too many wait."""
+        """Queue a read, or fail it if too many are pending."""
         if self._count >= self._replica.settings.reads_max:
             self._replica.notices.append(ReadFailed(token=token, leader=self._replica.leader))
             return
@@ -49,14 +49,14 @@ class Reads:
         self._new.append(token)
 
     def answer_new(self) -> None:
-        """Answer the new reads: the lease lasts."""
+        """Answer the new reads immediately under the leader's lease."""
         index = self._replica.commit
         self._count -= len(self._new)
         self._replica.notices += [ReadReady(token=token, index=index) for token in self._new]
         self._new = []
 
     def await_round(self, number: int) -> None:
-        """Let the new reads wait for a round that starts now."""
+        """Make the new reads wait for the heartbeat round that starts now."""
         self._waiting.append((number, self._replica.commit, self._new))
         self._new = []
 

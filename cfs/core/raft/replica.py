@@ -1,4 +1,4 @@
-"""The state every role shares: terms, the log and how far it is durable, committed, handed out.
+"""The state shared by all Raft roles: term, log, and durable, commit and applied indexes.
 
 Owns the outbox of a step and the numbering of `Save`s. Invariants:
 
@@ -31,7 +31,7 @@ from cfs.core.raft.settings import Settings
 
 
 class Replica:
-    """One replica's log and hard state, and what the step under way will ask of the host."""
+    """One replica's log and hard state, and the effects of the current step."""
 
     def __init__(
         self,
@@ -75,17 +75,17 @@ class Replica:
 
     @property
     def config(self) -> Config:
-        """The membership in force."""
+        """The current membership configuration."""
         return self.membership.current
 
     @property
     def is_voter(self) -> bool:
-        """Say whether this replica's vote counts."""
+        """Whether this replica is a voter."""
         return self.node in voters_of(self.membership.current)
 
     @property
     def may_campaign(self) -> bool:
-        """Say whether this replica may have to lead: its vote counts, or counted as of the commit.
+        """Whether this replica may campaign: it is a voter, or was one at the commit index.
 
         While the entry that removes it is not committed, it may hold the only log that is complete.
         """
@@ -98,7 +98,7 @@ class Replica:
 
     @property
     def stuck(self) -> bool:
-        """Say whether the disk has stood still for too long with something to save."""
+        """Whether the disk has made no progress on pending saves for too long."""
         waited_ms = self.now_ms - self.saving_ms
         return bool(self._pending_saves) and waited_ms >= self.settings.save_ms_max
 
@@ -113,12 +113,12 @@ class Replica:
         self.term, self.vote, self.leader = term, vote, None
 
     def doubt(self, terms_lost_max: int) -> None:
-        """Note that a tail was lost; leave behind every term a vote of which it may have held."""
+        """Record the loss of the log's tail, and skip every term in which it may have voted."""
         self.doubtful = True
         self.enter_term(self.term + terms_lost_max)
 
     def settle_doubt(self) -> None:
-        """End the doubt once an entry of the present term, later than the loss, is committed here.
+        """End recovery from a lost log tail once an entry of the current term is committed.
 
         What was committed before it precedes it in its leader's log, hence here.
         """
@@ -131,7 +131,7 @@ class Replica:
         self.membership.append(entries)
 
     def truncate(self, index: int) -> None:
-        """Cut the log from `index` on: a leader says otherwise. Never below what is committed."""
+        """Truncate the uncommitted log from `index`, where it conflicts with the leader's."""
         assert index > self.commit, (index, self.commit)
         self.log.truncate(index)
         self.membership.truncate(index)
@@ -183,7 +183,7 @@ class Replica:
             self.durable = max(self.durable, pending.popleft()[1])
 
     def take_save(self) -> Save | None:
-        """Give what must become durable since the last one, if anything."""
+        """Return a `Save` with the changes since the previous one, or None."""
         last_index, start = self.log.last_index, self._unsaved_from
         cut = self._truncated_from
         state = (self.term, self.vote)
@@ -204,7 +204,7 @@ class Replica:
         )
 
     def take_apply(self) -> Apply | None:
-        """Give the entries that are committed and durable here and were not handed out."""
+        """Return the committed, locally durable entries that have not been applied yet."""
         end = min(self.commit, self.durable)
         if end <= self.applied:
             return None

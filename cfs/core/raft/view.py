@@ -1,4 +1,4 @@
-"""What a host may look at in a machine: cheap, read-only, true as of the last step."""
+"""Cheap, read-only access to a Raft machine's state as of its last step."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.core.raft.replica import Replica
 
 
 class View:
-    """The visible side of a machine."""
+    """The read-only properties of a Raft machine."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -19,14 +19,14 @@ class View:
         self._campaign: Campaign | None = None
 
     def accepts_snapshot(self, meta: SnapshotMeta) -> bool:
-        """Say whether a snapshot brings what this replica lacks: else it must not be installed."""
+        """Return whether a snapshot is ahead of this replica; otherwise do not install it."""
         replica = self._replica
         has_entry = replica.log.term_at(meta.index) == meta.term
         return self._leadership is None and meta.index > replica.commit and not has_entry
 
     @property
     def role(self) -> str:
-        """follower, candidate, leader or learner."""
+        """The replica's role: follower, candidate, leader or learner."""
         if self._leadership is not None:
             return "leader"
         if self._campaign is not None:
@@ -40,7 +40,7 @@ class View:
 
     @property
     def leader(self) -> int | None:
-        """Who leads the term, if known."""
+        """The leader of the current term, if known."""
         return self._replica.leader
 
     @property
@@ -70,27 +70,27 @@ class View:
 
     @property
     def base(self) -> SnapshotMeta:
-        """What precedes `first_index`: give it as `snapshot` after a restart."""
+        """The compacted base of the log; pass it as `snapshot` after a restart."""
         return self._replica.meta_at(self._replica.log.base_index)
 
     def meta_at(self, index: int) -> SnapshotMeta:
-        """Describe the state at `index`, from the base on: the head of a snapshot stream."""
+        """Return the snapshot metadata for `index`, which must not precede the log's base."""
         return self._replica.meta_at(index)
 
     @property
     def config(self) -> Config:
-        """The membership in force."""
+        """The current membership configuration."""
         return self._replica.config
 
     @property
     def config_settled(self) -> bool:
-        """Say whether the membership in force is committed and not joint."""
+        """Whether the current membership is committed and not joint."""
         replica = self._replica
         return replica.membership.current_index <= replica.commit and not replica.config.outgoing
 
     @property
     def doubtful(self) -> bool:
-        """Say whether this replica lost a tail and has not caught up since."""
+        """Whether this replica lost its log's tail and has not caught up since."""
         return self._replica.doubtful
 
     @property
@@ -99,25 +99,25 @@ class View:
         return self._campaign.waits_for if self._campaign is not None else ()
 
     def match(self, peer: int) -> int:
-        """Give up to where `peer` holds the log durably, as the leader knows; else 0."""
+        """Return the highest index known to be durable on `peer`, or 0 if unknown."""
         if peer == self._replica.node:
             return self._replica.durable
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None
         return progress.match_index if progress is not None else 0
 
     def has_heard(self, peer: int, *, within_ms: int) -> bool:
-        """Tell whether this replica leads and `peer`, a member, has answered it this recently."""
+        """Return whether this replica is the leader and heard from `peer` within the interval."""
         progress = self._leadership.peers.get(peer) if self._leadership is not None else None
         return progress is not None and self._replica.now_ms - progress.heard_ms < within_ms
 
     @property
     def lease_holds(self) -> bool:
-        """Say whether a read would be answered at once, as of the last Tick."""
+        """Whether the leader lease allows an immediate read, as of the last Tick."""
         return self._leadership is not None and self._leadership.lease_holds()
 
     @property
     def others_over_ms(self) -> int:
-        """When, by the Ticks, every earlier leader had stopped answering reads; now, at worst."""
+        """The Tick time by which all earlier leaders had stopped serving reads; at worst, now."""
         leadership = self._leadership
         return self._replica.now_ms if leadership is None else leadership.others_over_ms
 

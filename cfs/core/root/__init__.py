@@ -1,20 +1,20 @@
-"""The root group: what the whole cluster agrees on.
+"""The root group: the replicated cluster-wide state.
 
-records   what is stored under which key, each record with its version byte
-command   what all commands are
-notes     commands that only remember
-commands  what may be proposed to the group
-machine   how a command changes the records, deterministic, never raising
-nodes     the part of the machine that changes nodes, placement and sessions
-rounds    the part of the machine that numbers and remembers garbage rounds
-moves     the part of the machine that replaces members of placement groups
-jobs      the part of the machine that remembers long operations
-events    what happened: most of it follows from commands
-findings  the part of the machine that remembers what scrub found
-snapshot_commands  what may be proposed about snapshots
-snapshots the part of the machine that numbers snapshots and remembers their schedules
-sites     what is known of another site
-replication  pause and rate limit of the replication to or from another site
-quotas    limits, and how each is divided among shards
-map       how the records are read back as the cluster map
+records            the keys and versioned record formats
+command            the base class of commands
+notes              commands that record findings and events
+commands           all commands and their encoding
+machine            the deterministic state machine
+nodes              nodes, placement, settings and session ids
+rounds             garbage collection rounds
+moves              replacement of placement group members
+jobs               background job records
+events             the cluster's event log
+findings           scrub and fsck findings
+snapshot_commands  the snapshot and trash commands
+snapshots          snapshots, schedules and trash retention
+sites              this site's role and recovery point
+replication        pausing and throttling of site replication
+quotas             quota limits and their division among shards
+map                builds the cluster map from the records
 """

@@ -1,4 +1,4 @@
-"""What all commands of the root group are: a tagged msgpack array; see `commands`."""
+"""The base class of root group commands, which are encoded as tagged msgpack arrays."""
 
 from __future__ import annotations
 

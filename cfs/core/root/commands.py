@@ -1,7 +1,8 @@
-"""What may be proposed to the root group, and what an answer looks like.
+"""The commands of the root group, their result type and their encoding.
 
-A command carries every decision that needs a clock, chance, keys or a plan: the leader makes it,
-the machine checks that it still holds. One version byte, then a tagged msgpack array.
+A command carries every decision that needs a clock, randomness, keys or a plan. The leader decides,
+and the state machine checks that the decision still holds. The encoding is one version byte, then a
+tagged msgpack array.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-# ruff: noqa: PLC0414 - these names are given on
+# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
@@ -37,12 +38,12 @@ from cfs.core.root.snapshot_commands import SettleSnapshot as SettleSnapshot
 _FORMAT = Format("a command of the root group", "the metadata node stops")
 VERSION = _FORMAT.version
 ROUND_SEGMENTS_MAX = 4096
-"""Segments of one garbage round: 64 KiB in one Raft entry."""
+"""The most segments per garbage collection round: 64 KiB in one Raft entry."""
 SESSION_COUNT_MAX = 1024
 
 
 class CreateCluster(Command, frozen=True, kw_only=True, tag="create"):
-    """Make the cluster: once; again with the same id changes nothing and succeeds."""
+    """Create the cluster; a repeat with the same id succeeds and changes nothing."""
 
     cluster_id: bytes
     name: str
@@ -57,13 +58,13 @@ class CreateCluster(Command, frozen=True, kw_only=True, tag="create"):
     certificate_expires_ms: int
     secrets: dict[str, bytes]
     volume_key: bytes
-    """Version 1, wrapped."""
+    """Version 1 of the volume key, wrapped with the master key."""
     others: tuple[CertificateRecord, ...] = ()
     """Certificates issued beside the first node's: the first administrator's."""
 
 
 class MintToken(Command, frozen=True, kw_only=True, tag="mint"):
-    """Remember an enrolment token; forgets those that expired before `now_ms`."""
+    """Record a join token, and delete the tokens that expired before `now_ms`."""
 
     token_id: bytes
     role: str
@@ -73,13 +74,13 @@ class MintToken(Command, frozen=True, kw_only=True, tag="mint"):
 
 
 class RevokeToken(Command, frozen=True, kw_only=True, tag="unmint"):
-    """Make a token useless."""
+    """Revoke a join token."""
 
     token_id: bytes
 
 
 class Admit(Command, frozen=True, kw_only=True, tag="admit"):
-    """Use a token: record the certificate and, for meta and storage, the node (its id: value).
+    """Redeem a join token: record the certificate and any new node, and return the node id.
 
     The same key asking again gets the same node id. Storage and meta nodes begin as JOINING.
     """
@@ -98,7 +99,7 @@ class Admit(Command, frozen=True, kw_only=True, tag="admit"):
 
 
 class IssueCertificate(Command, frozen=True, kw_only=True, tag="issue"):
-    """Record a certificate for an identity already known; a node's becomes the one in force.
+    """Record a renewed certificate; for a node, it becomes the current one.
 
     Forgets certificates that expired before `now_ms`.
     """
@@ -112,7 +113,7 @@ class IssueCertificate(Command, frozen=True, kw_only=True, tag="issue"):
 
 
 class RevokeCertificates(Command, frozen=True, kw_only=True, tag="revoke"):
-    """Refuse these serials from now on. Value: how many were not refused before."""
+    """Revoke certificates by serial number. Returns how many were newly revoked."""
 
     serials: tuple[int, ...]
     now_ms: int = 0
@@ -125,18 +126,18 @@ class StateChange(msgspec.Struct, frozen=True, array_like=True):
     old: str
     new: str
     settled: bool = True
-    """False: only for now; the node returns to its last settled state when it is back."""
+    """False for a temporary state; the node resumes its last settled one when it returns."""
 
 
 class SetStates(Command, frozen=True, kw_only=True, tag="states"):
-    """Change node states: all, or none when one does not hold any more."""
+    """Atomically change node states; refused if any node is not in its expected state."""
 
     changes: tuple[StateChange, ...]
     now_ms: int = 0
 
 
 class SetNode(Command, frozen=True, kw_only=True, tag="node"):
-    """Change what is known of a node; None leaves a field as it is."""
+    """Change a node's address, failure domain or weight; None leaves a field unchanged."""
 
     node_id: int
     host: str | None = None
@@ -166,7 +167,7 @@ class PlaceGroups(Command, frozen=True, kw_only=True, tag="groups"):
 
 
 class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
-    """Remember which disks a storage node has, and which loss was made good (`NodeRecord`)."""
+    """Record a storage node's disks and its latest repaired loss (`NodeRecord`)."""
 
     node_id: int
     disks: tuple[bytes, ...]
@@ -174,13 +175,13 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
 
 
 class Tidied(Command, frozen=True, kw_only=True, tag="tidied"):
-    """A node that was OUT holds nothing that is others' any more."""
+    """Record that a node that was OUT no longer holds misplaced fragments."""
 
     node_id: int
 
 
 class RemoveNode(Command, frozen=True, kw_only=True, tag="remove"):
-    """Forget a node and refuse its certificates.
+    """Remove a node and revoke its certificates.
 
     Refused while a placement list, a move or a Raft group names it.
     """
@@ -190,13 +191,13 @@ class RemoveNode(Command, frozen=True, kw_only=True, tag="remove"):
 
 
 class Whole(Command, frozen=True, kw_only=True, tag="whole"):
-    """Every segment has the profile's form, unless that became untrue after `epoch`."""
+    """Record that all segments match the erasure profile, unless degraded after `epoch`."""
 
     epoch: int
 
 
 class SetProfile(Command, frozen=True, kw_only=True, tag="profile"):
-    """Write by another erasure profile from now on. Refused while there are too few domains."""
+    """Change the erasure profile for new writes. Refused if there are too few failure domains."""
 
     profile: Profile
     now_ms: int = 0
@@ -219,33 +220,33 @@ class Replacement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class BeginMoves(Command, frozen=True, kw_only=True, tag="begin"):
-    """Begin to move members, all or none: one a group. Value: how many."""
+    """Atomically start member moves, at most one per placement group. Returns their number."""
 
     moves: tuple[Replacement, ...]
 
 
 class SwitchMoves(Command, frozen=True, kw_only=True, tag="switch"):
-    """Let the lists of these groups name the targets. Value: the epoch since which they do."""
+    """Switch these placement lists to their move targets. Returns the epoch of the switch."""
 
     groups: tuple[int, ...]
 
 
 class CutLists(Command, frozen=True, kw_only=True, tag="cut"):
-    """Let the last member leave lists longer than the profile needs: moves without a target."""
+    """Start removing the last member of placement lists longer than the profile needs."""
 
     groups: tuple[int, ...]
 
 
 class TurnMoves(Command, frozen=True, kw_only=True, tag="turn"):
-    """Move back to where the fragments still are: a target is gone, or who leaves is needed."""
+    """Reverse member moves because the target is lost or the departing node is needed."""
 
     groups: tuple[int, ...]
 
 
 class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
-    """Forget the moves of these groups: finished, or (not switched) given up. Value: how many.
+    """End the finished or abandoned moves of these placement groups. Returns their number.
 
-    `unproven`: of those, where the source may still hold fragments.
+    `unproven` lists the groups whose source may still hold fragments.
     """
 
     groups: tuple[int, ...]
@@ -253,7 +254,7 @@ class EndMoves(Command, frozen=True, kw_only=True, tag="end"):
 
 
 class IssueSessions(Command, frozen=True, kw_only=True, tag="sessions"):
-    """Hand out `count` session ids. Value: the first.
+    """Allocate `count` session ids and return the first.
 
     `internal`: to a metadata node, whose workers write only what came from a client's session.
     """
@@ -270,7 +271,7 @@ class PutSecret(Command, frozen=True, kw_only=True, tag="secret"):
 
 
 class AddVolumeKey(Command, frozen=True, kw_only=True, tag="key"):
-    """Store the wrapped volume key `version`, which must be the next; it seals new chunks."""
+    """Store the next version of the wrapped volume key, which then encrypts new chunks."""
 
     version: int
     blob: bytes
@@ -278,7 +279,7 @@ class AddVolumeKey(Command, frozen=True, kw_only=True, tag="key"):
 
 
 class RetireVolumeKeys(Command, frozen=True, kw_only=True, tag="retirekeys"):
-    """Forget the volume keys below this version: no shard refers to what they sealed, nor will."""
+    """Delete the volume keys below this version, which no shard uses or accepts any more."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -287,28 +288,31 @@ class RetireVolumeKeys(Command, frozen=True, kw_only=True, tag="retirekeys"):
 
 
 class RotateAuthority(Command, frozen=True, kw_only=True, tag="authority"):
-    """Replace the authority's wrapped key and the bundle of trusted certificates.
+    """Replace the CA's wrapped key and the trust bundle, and return the new CA version.
 
-    Refused unless `version` is the authority's in force, and while a node that is not OUT shows a
-    certificate of an earlier version: it does not have the bundle of now. Value: the new version.
+    Refused unless `version` is the current one, and while any node that is not OUT has a
+    certificate from an earlier version and therefore lacks the current bundle.
     """
 
     version: int
     blob: bytes
     ca_bundle: bytes
     next_blob: bytes = b""
-    """Wrapped authority that is to issue next; empty: none."""
+    """The wrapped key of the next issuing CA, or empty."""
     now_ms: int = 0
 
 
 class OpenRound(Command, frozen=True, kw_only=True, tag="open"):
-    """Open a garbage round over `segments`. Value: its number."""
+    """Open a garbage collection round for `segments` and return its number."""
 
     segments: tuple[bytes, ...]
 
 
 class AdvanceRound(Command, frozen=True, kw_only=True, tag="advance"):
-    """Move a round on: to DELETING (then `pending` owe the deletion), WITHDRAWING or OWED."""
+    """Advance a garbage collection round to DELETING, WITHDRAWING or OWED.
+
+    For DELETING, `pending` lists the nodes that must delete fragments.
+    """
 
     number: int
     phase: int
@@ -316,20 +320,20 @@ class AdvanceRound(Command, frozen=True, kw_only=True, tag="advance"):
 
 
 class RoundDeleted(Command, frozen=True, kw_only=True, tag="deleted"):
-    """These nodes deleted the round's fragments."""
+    """Record that these nodes have deleted a garbage collection round's fragments."""
 
     number: int
     nodes: tuple[int, ...]
 
 
 class CloseRound(Command, frozen=True, kw_only=True, tag="close"):
-    """Forget a round: withdrawn everywhere, or collected everywhere with nothing pending."""
+    """Close a garbage collection round that is fully withdrawn or fully collected."""
 
     number: int
 
 
 class StartJob(Command, frozen=True, kw_only=True, tag="job"):
-    """Remember a job, running. Value: its number.
+    """Record a new running job and return its number.
 
     Refused while another job that is not over has the same `key` (not empty).
     """
@@ -344,9 +348,9 @@ class StartJob(Command, frozen=True, kw_only=True, tag="job"):
 
 
 class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
-    """Note how far a job is; `state` (done, failed) ends it, if it runs.
+    """Record a job's progress; `state` (done or failed) ends a running job.
 
-    Refused once it is over. What a paused job had done still counts.
+    Refused once the job has ended. Progress of a paused job is still recorded.
     """
 
     number: int
@@ -362,7 +366,7 @@ class ReportJob(Command, frozen=True, kw_only=True, tag="report"):
 
 
 class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
-    """An operator's word on a job: `state` running, paused or cancelled; `rate`."""
+    """Set a job's state (running, paused or cancelled) or rate limit for an operator."""
 
     number: int
     now_ms: int
@@ -371,7 +375,7 @@ class ControlJob(Command, frozen=True, kw_only=True, tag="control"):
 
 
 class SetLevel(Command, frozen=True, kw_only=True, tag="level"):
-    """Let the cluster write and say what comes with this level; it never falls. Value: the level.
+    """Raise the cluster's feature level, which never decreases, and return it.
 
     Proposed once the root group itself is at it.
     """
@@ -401,25 +405,25 @@ _VERSION_BYTE = bytes([VERSION])
 
 
 class Result(msgspec.Struct, frozen=True):
-    """The answer to a command: an error and nothing changed, or a number."""
+    """The result of a root command: a number, or an error if nothing changed."""
 
     error: CfsError | None = None
     value: int = 0
 
     def unwrap(self) -> int:
-        """Give the number; raises the error."""
+        """Return the command's value, or raise its error."""
         if self.error is not None:
             raise self.error
         return self.value
 
 
 def encode(command: AnyCommand) -> bytes:
-    """Give the bytes of a command."""
+    """Encode a root group command."""
     return _VERSION_BYTE + _ENCODER.encode(command)
 
 
 def decode(data: bytes) -> AnyCommand:
-    """Read a command. Raises Malformed; what later software proposed looks so, too."""
+    """Decode a root group command. Raises Malformed, also for one from a newer release."""
     if data[:1] != _VERSION_BYTE:
         raise Malformed(f"root command of unknown version {data[:1].hex()}")
     try:

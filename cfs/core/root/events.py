@@ -1,8 +1,11 @@
-"""What happened to the cluster, as the root group remembers it: numbered, bounded.
+"""The cluster's numbered, size-limited event log, stored in the root group.
 
-Most events follow from commands: the machine adds them when a command took effect, so none is lost
-and none is invented. What no command says (who leads) is noted by `NoteEvent`. The latest
-`KEPT_MAX` are kept. Times are the proposer's wall clock.
+The state machine derives most events from commands as they take effect, so none is lost or
+invented. Others, such as leader changes, are recorded with `NoteEvent`. The latest `KEPT_MAX` are
+kept. Times come from the proposer's wall clock.
+
+Every replica builds and stores the text of a derived event, so it counts in the state digest. Do
+not reword these texts: replicas that run different releases would diverge.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ TEXT_MAX = 400
 
 
 class EventRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """One thing that happened."""
+    """One entry of the cluster's event log."""
 
     number: int
     at_ms: int
@@ -43,37 +46,37 @@ records.add_kind(Last)
 
 
 def read_events(kv: Reader, after: int, limit: int) -> list[EventRecord]:
-    """Give events with a number above `after`, oldest first, `limit` at most.
+    """Return up to `limit` events numbered above `after`, oldest first.
 
-    The first ones were noted before any command had told a time: that the cluster was made.
+    Events recorded before any command carried a time get the cluster's creation time.
     """
-    found: list[EventRecord] = []
+    events: list[EventRecord] = []
     cluster = records.get(kv, records.ClusterRecord, records.CLUSTER_KEY)
     start = records.long_key(EVENT_PREFIX, after + 1)
     for _, value in kv.scan(start, prefix_end(EVENT_PREFIX)):
-        if len(found) >= limit:
+        if len(events) >= limit:
             break
         event = records.decode(EventRecord, value)
         if not event.at_ms and cluster is not None:
             event = msgspec.structs.replace(event, at_ms=cluster.created_ms)
-        found.append(event)
-    return found
+        events.append(event)
+    return events
 
 
 def last_number(kv: Reader) -> int:
-    """Give the number of the latest event."""
+    """Return the number of the latest event."""
     return (records.get(kv, Last, LAST_KEY) or Last()).number
 
 
 def note_event(kv: Writer, command: commands.NoteEvent) -> int:
-    """Remember what no command says."""
+    """Record an event that does not derive from another command."""
     return _add(kv, command.kind, command.text, command.now_ms)
 
 
 def follow(kv: Writer, command: Any, value: int) -> None:
-    """Remember what follows from a command that took effect."""
+    """Record the events that derive from a successful command."""
     now_ms = getattr(command, "now_ms", 0)
-    for kind, text in _told(kv, command, value):
+    for kind, text in _events_of(kv, command, value):
         _add(kv, kind, text, now_ms)
 
 
@@ -88,21 +91,21 @@ def _add(kv: Writer, kind: str, text: str, now_ms: int) -> int:
     return number
 
 
-def _told(kv: Reader, command: Any, value: int) -> list[tuple[str, str]]:
-    tell = _TOLD.get(type(command))
-    return [] if tell is None else tell(kv, command, value)
+def _events_of(kv: Reader, command: Any, value: int) -> list[tuple[str, str]]:
+    describe = _DESCRIBERS.get(type(command))
+    return [] if describe is None else describe(kv, command, value)
 
 
 def _findings(kv: Reader, command: commands.NoteFindings) -> list[tuple[str, str]]:
-    told = []
-    for found in command.findings[:SHOWN_MAX]:
-        key = findings.FINDING_PREFIX + found.key[: findings.KEY_MAX].encode()
+    events = []
+    for finding in command.findings[:SHOWN_MAX]:
+        key = findings.FINDING_PREFIX + finding.key[: findings.KEY_MAX].encode()
         record = records.get(kv, findings.FindingRecord, key)
-        if record is not None and (record.since_ms == command.now_ms or found.repaired):
-            told.append(("scrub", f"{found.key} {found.where}: {found.detail}"))
+        if record is not None and (record.since_ms == command.now_ms or finding.repaired):
+            events.append(("scrub", f"{finding.key} {finding.where}: {finding.detail}"))
     if len(command.findings) > SHOWN_MAX:
-        told.append(("scrub", f"and {len(command.findings) - SHOWN_MAX} more"))
-    return told
+        events.append(("scrub", f"and {len(command.findings) - SHOWN_MAX} more"))
+    return events
 
 
 _REFUSED = " certificates are refused from now on"
@@ -110,10 +113,10 @@ _REMOVED = " was removed"
 
 
 def may_have_refused(kv: Reader, since_ms: int) -> bool:
-    """Tell whether a certificate may have been revoked since then, or its node removed.
+    """Return whether a certificate may have been revoked, or a node removed, since a time.
 
-    Older versions forget a revoked certificate once it has ended; these events outlive it. True,
-    too, when the events kept do not reach back so far.
+    Older releases delete a revoked certificate's record once it expires, but these events remain.
+    Also returns True if the retained events do not reach back that far.
     """
     kept = read_events(kv, 0, KEPT_MAX)
     if not kept or (kept[0].number > 1 and kept[0].at_ms > since_ms):
@@ -126,20 +129,20 @@ def may_have_refused(kv: Reader, since_ms: int) -> bool:
 
 
 SHOWN_MAX = 10
-"""Findings of one report that are told one by one: a broken disk must not push all else out."""
+"""The most findings logged per report, so that a broken disk cannot flood the log."""
 
 
 def _node(kv: Reader, node_id: int) -> str:
-    known = records.get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
-    return known.node.name if known is not None else f"node {node_id}"
+    record = records.get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
+    return record.node.name if record is not None else f"node {node_id}"
 
 
 def _job_end(command: commands.ReportJob) -> list[tuple[str, str]]:
-    said = f": {command.last_error}" if command.last_error else ""
-    return [("job", f"job {command.number} {command.state}{said}")] if command.state else []
+    reason = f": {command.last_error}" if command.last_error else ""
+    return [("job", f"job {command.number} {command.state}{reason}")] if command.state else []
 
 
-_TOLD: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
+_DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.CreateCluster: lambda _kv, c, _: [
         ("cluster", f"cluster {c.name} was made with node {c.node.name}")
     ],

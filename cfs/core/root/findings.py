@@ -1,9 +1,8 @@
-"""What scrub and fsck found, as the root group remembers it: what, where, since when, what became.
+"""The root group's records of the problems that scrub and fsck have found.
 
-A finding is one fault of one object and is named by its key: found again it is the same finding,
-seen again. It is *open* until something repaired it, or until a later look at the same object did
-not find it any more (*gone*). Bounded: the oldest closed ones are forgotten first; when `KEPT_MAX`
-are open, new ones only count.
+A finding is one fault of one object, identified by its key; a repeated report updates it. It is
+*open* until it is repaired or a later check no longer finds it (*gone*). The oldest closed findings
+are discarded first. Once `KEPT_MAX` are open, new ones are only counted.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ TEXT_MAX = 500
 
 
 class FindingState(enum.StrEnum):
-    """What became of a fault."""
+    """The state of a scrub finding."""
 
     OPEN = "open"
     REPAIRED = "repaired"
@@ -41,7 +40,7 @@ class FindingRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     detail: str
     state: FindingState
     since_ms: int
-    """First found, in its present life: a fault after a repair begins anew."""
+    """When the fault was first found; a recurrence after a repair resets it."""
     seen_ms: int
     count: int = 1
     segment: bytes = b""
@@ -59,7 +58,7 @@ records.add_kind(Overflow)
 
 
 def read_findings(kv: Reader) -> list[FindingRecord]:
-    """Give every finding that is remembered, in the order of their keys."""
+    """Return all stored findings, sorted by key."""
     return records.get_all(kv, FindingRecord, FINDING_PREFIX)
 
 
@@ -69,38 +68,38 @@ def overflow(kv: Reader) -> int:
 
 
 def note(kv: Writer, command: commands.NoteFindings) -> int:
-    """Keep findings; value: how many were new."""
+    """Store findings and return how many were new."""
     if len(command.findings) > BATCH_MAX:
         raise Malformed(f"{len(command.findings)} findings at once")
-    known = {f.key: f for f in read_findings(kv)}
+    stored = {f.key: f for f in read_findings(kv)}
     fresh = 0
-    for found in command.findings:
-        key = found.key[:KEY_MAX]
-        before = known.get(key)
+    for finding in command.findings:
+        key = finding.key[:KEY_MAX]
+        before = stored.get(key)
         alive = before is not None and before.state == FindingState.OPEN
-        if before is None and len(known) >= KEPT_MAX and not _make_room(kv, known):
+        if before is None and len(stored) >= KEPT_MAX and not _evict_oldest(kv, stored):
             kv.put(OVERFLOW_KEY, records.encode(Overflow(count=overflow(kv) + 1)))
             continue
         fresh += not alive
         record = FindingRecord(
             key=key,
-            kind=found.kind[:TEXT_MAX],
-            where=found.where[:TEXT_MAX],
-            detail=found.detail[:TEXT_MAX],
-            state=FindingState.REPAIRED if found.repaired else FindingState.OPEN,
+            kind=finding.kind[:TEXT_MAX],
+            where=finding.where[:TEXT_MAX],
+            detail=finding.detail[:TEXT_MAX],
+            state=FindingState.REPAIRED if finding.repaired else FindingState.OPEN,
             since_ms=before.since_ms if before is not None and alive else command.now_ms,
             seen_ms=command.now_ms,
             count=1 if before is None else before.count + 1,
-            segment=found.segment,
-            index=found.index,
+            segment=finding.segment,
+            index=finding.index,
         )
-        known[key] = record
+        stored[key] = record
         _put(kv, record)
     return fresh
 
 
 def close(kv: Writer, command: commands.CloseFindings) -> int:
-    """Close what a whole look at these kinds did not find again; value: how many."""
+    """Close the findings that a complete check did not reproduce; return their number."""
     closed = 0
     for record in read_findings(kv):
         if (
@@ -114,13 +113,13 @@ def close(kv: Writer, command: commands.CloseFindings) -> int:
     return closed
 
 
-def _make_room(kv: Writer, known: dict[str, FindingRecord]) -> bool:
-    over = [f for f in known.values() if f.state != FindingState.OPEN]
-    if not over:
+def _evict_oldest(kv: Writer, stored: dict[str, FindingRecord]) -> bool:
+    closed = [f for f in stored.values() if f.state != FindingState.OPEN]
+    if not closed:
         return False
-    oldest = min(over, key=lambda f: (f.seen_ms, f.key))
+    oldest = min(closed, key=lambda f: (f.seen_ms, f.key))
     kv.delete(FINDING_PREFIX + oldest.key.encode())
-    del known[oldest.key]
+    del stored[oldest.key]
     return True
 
 

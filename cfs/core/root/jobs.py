@@ -1,11 +1,11 @@
-"""Long operations as the root group remembers them, so that they survive whoever ran them.
+"""The root group's records of background jobs, which survive leader changes.
 
     running <──> paused      running ──> done
     running ──> failed ──> running        running, paused, failed ──> cancelled
 
 A job is *over* when done or cancelled: nothing changes it any more, and only the newest
-`OVER_KEPT` of those are remembered. What a job does is its kind's business
-(`cfs.fs.root.jobs.jobs`): here are a spec, a cursor and figures that nobody interprets.
+`OVER_KEPT` of those are remembered. Each kind of job is implemented elsewhere
+(`cfs.fs.root.jobs.jobs`): this module stores its spec, cursor and progress as opaque values.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ _CONTROL: dict[JobState, tuple[JobState, ...]] = {
 
 
 def read_jobs(kv: Reader) -> list[JobRecord]:
-    """Give every job that is remembered, oldest first."""
+    """Return all stored jobs, oldest first."""
     return records.get_all(kv, JobRecord, records.JOB_PREFIX)
 
 
 def read_job(kv: Reader, number: int) -> JobRecord:
-    """Give one job; raises NotFound."""
+    """Return one job. Raises NotFound."""
     record = get(kv, JobRecord, long_key(records.JOB_PREFIX, number)) if number > 0 else None
     if record is None:
         raise NotFound(f"there is no job {number}; see cfs admin jobs")
@@ -49,31 +49,31 @@ def read_job(kv: Reader, number: int) -> JobRecord:
 
 
 def is_over(record: JobRecord) -> bool:
-    """Tell whether nothing will change it any more."""
+    """Return whether a job is in a final state: done or cancelled."""
     return record.state in _OVER
 
 
-def refuse_twice(known: list[JobRecord], key: str) -> None:
-    """Raise Refused, and name it, if a job with this key is not over."""
-    for other in known:
+def refuse_twice(jobs: list[JobRecord], key: str) -> None:
+    """Raise Refused, naming the job, if an unfinished job has this key."""
+    for other in jobs:
         if key and other.key == key and not is_over(other):
             raise Refused(
-                f"job {other.number} ({other.kind}) does that already and is {other.state}: "
-                f"cfs admin job attach {other.number}"
+                f"job {other.number} ({other.kind}) already covers this work and is "
+                f"{other.state}: cfs admin job attach {other.number}"
             )
 
 
 def start(kv: Writer, command: commands.StartJob) -> int:
-    """Remember a new job; forgets the oldest of those that are over."""
+    """Record a new job and discard the oldest finished ones."""
     if len(msgspec.msgpack.encode(command.spec)) > SPEC_BYTES_MAX or command.rate < 0:
-        raise Malformed(f"a {command.kind} job with an impossible spec or rate")
-    known = read_jobs(kv)
-    active = [j for j in known if not is_over(j)]
-    refuse_twice(known, command.key)
+        raise Malformed(f"the {command.kind} job has oversized parameters or a negative rate")
+    jobs = read_jobs(kv)
+    active = [j for j in jobs if not is_over(j)]
+    refuse_twice(jobs, command.key)
     if len(active) >= ACTIVE_MAX:
-        raise Refused(f"{len(active)} jobs are not over: cancel some first")
-    over = [j for j in known if is_over(j)]
-    for old in over[: max(0, len(over) + 1 - OVER_KEPT)]:
+        raise Refused(f"{len(active)} jobs are unfinished: cancel some first")
+    finished = [j for j in jobs if is_over(j)]
+    for old in finished[: max(0, len(finished) + 1 - OVER_KEPT)]:
         kv.delete(long_key(records.JOB_PREFIX, old.number))
     counters = get_counters(kv)
     number = counters.next_job
@@ -97,7 +97,7 @@ def start(kv: Writer, command: commands.StartJob) -> int:
 
 
 def report(kv: Writer, command: commands.ReportJob) -> int:
-    """Note progress, or the end."""
+    """Record a job's progress, completion or failure."""
     record = read_job(kv, command.number)
     if is_over(record):
         raise Refused(f"job {record.number} is {record.state}")
@@ -127,14 +127,14 @@ def report(kv: Writer, command: commands.ReportJob) -> int:
 
 
 def control(kv: Writer, command: commands.ControlJob) -> int:
-    """Pause, resume, cancel, or bound; what is so already changes nothing."""
+    """Pause, resume, cancel or throttle a job; requesting its current state is allowed."""
     record = read_job(kv, command.number)
     state = record.state
     if command.state:
         try:
             state = JobState(command.state)
         except ValueError as error:
-            raise Malformed(f"{command.state!r} is not a state of a job") from error
+            raise Malformed(f"{command.state!r} is not a valid job state") from error
         if state != record.state and state not in _CONTROL[record.state]:
             raise Refused(f"job {record.number} is {record.state}: it cannot be {state} any more")
     if command.rate is not None and (command.rate < 0 or is_over(record)):

@@ -58,7 +58,7 @@ class RootMachine:
     """Applies commands (`cfs.core.machine.StateMachine`)."""
 
     def apply(self, kv: Writer, index: int, command: bytes) -> Result:
-        """Apply one command; its `Result` holds the refusal or the number it gave.
+        """Apply one command and return its value or its refusal as a `Result`.
 
         Raises Newer for what this software cannot read: it must not count as applied.
         """
@@ -67,7 +67,7 @@ class RootMachine:
             if not isinstance(decoded, commands.CreateCluster) and (
                 kv.get(records.CLUSTER_KEY) is None
             ):
-                raise Refused("the cluster is not made yet")
+                raise Refused("the cluster has not been created yet")
             value = _APPLY[type(decoded)](kv, decoded)
             events.follow(kv, decoded, value)
             return Result(value=value)
@@ -83,7 +83,7 @@ def volume_key_name(version: int) -> str:
 
 
 def read_secret(kv: Reader, name: str) -> bytes:
-    """Give a wrapped secret; raises NotFound."""
+    """Return a wrapped secret. Raises NotFound."""
     record = get(kv, SecretRecord, records.SECRET_PREFIX + name.encode())
     if record is None:
         raise NotFound(f"the root group has no secret {name!r}")
@@ -91,13 +91,13 @@ def read_secret(kv: Reader, name: str) -> bytes:
 
 
 def read_volume_keys(kv: Reader) -> dict[int, bytes]:
-    """Give every wrapped volume key by version; those that were retired are gone."""
-    found: dict[int, bytes] = {}
+    """Return the wrapped volume keys by version, excluding retired ones."""
+    keys: dict[int, bytes] = {}
     for version in range(1, get_counters(kv).key_version + 1):
         name = records.SECRET_PREFIX + volume_key_name(version).encode()
         if (record := get(kv, SecretRecord, name)) is not None:
-            found[version] = record.blob
-    return found
+            keys[version] = record.blob
+    return keys
 
 
 # --- creation and secrets ------------------------------------------------------------------------
@@ -159,7 +159,7 @@ def _put_secret_command(kv: Writer, command: commands.PutSecret) -> int:
 def _add_volume_key(kv: Writer, command: commands.AddVolumeKey) -> int:
     counters = get_counters(kv)
     if command.version != counters.key_version + 1:
-        raise Retryable(f"the volume key in force has version {counters.key_version} by now")
+        raise Retryable(f"the current volume key has changed to version {counters.key_version}")
     records.put_secret(kv, volume_key_name(command.version), command.blob)
     records.bump(kv, key_version=command.version)
     return command.version
@@ -168,7 +168,7 @@ def _add_volume_key(kv: Writer, command: commands.AddVolumeKey) -> int:
 def _retire_volume_keys(kv: Writer, command: commands.RetireVolumeKeys) -> int:
     below = command.below
     if below > get_counters(kv).key_version:
-        raise Refused("the volume key in force cannot be retired")
+        raise Refused("the current volume key cannot be retired")
     old = [version for version in read_volume_keys(kv) if version < below]
     for version in old:
         kv.delete(records.SECRET_PREFIX + volume_key_name(version).encode())
@@ -179,15 +179,15 @@ def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     if command.version != cluster.authority:
-        raise Retryable(f"the authority has version {cluster.authority} by now")
+        raise Retryable(f"the CA has changed to version {cluster.authority}")
     for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = record.node
-        shown = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
-        renewed = shown is not None and shown.authority == cluster.authority
+        certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, node.serial))
+        renewed = certificate is not None and certificate.authority == cluster.authority
         if node.state != NodeState.OUT and not renewed:
             raise Refused(
-                f"node {node.name} has not renewed its certificate since the last change of the "
-                "authority: start it and wait, or set it out"
+                f"node {node.name} has not renewed its certificate since the last CA "
+                "change: start it and wait, or set it out"
             )
     version = cluster.authority + 1
     replaced = msgspec.structs.replace(cluster, ca_bundle=command.ca_bundle, authority=version)
@@ -247,15 +247,15 @@ def check_token(kv: Reader, token_id: bytes, role: str, key_digest: bytes, now_m
     """Raise Refused unless this key may enrol with this token for this role now."""
     token = get(kv, TokenRecord, records.TOKEN_PREFIX + token_id)
     if token is None:
-        raise Refused("this token is unknown or expired: make a new one with cfs node token")
+        raise Refused("this token is unknown or expired: create a new one with cfs node token")
     if token.revoked:
         raise Refused("this token was revoked")
     if token.expires_ms < now_ms:
-        raise Refused("this token has expired: make a new one with cfs node token")
+        raise Refused("this token has expired: create a new one with cfs node token")
     if token.role != role:
         raise Refused(f"this token is for the role {token.role}, not {role}")
     if token.used_by and token.used_by != key_digest:
-        raise Refused("this token was used already: make a new one with cfs node token")
+        raise Refused("this token was used already: create a new one with cfs node token")
 
 
 def _admit(kv: Writer, command: commands.Admit) -> int:
@@ -282,13 +282,17 @@ def _admit(kv: Writer, command: commands.Admit) -> int:
     return node_id
 
 
-def _admit_node(kv: Writer, command: commands.Admit, known: int) -> int:
+def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
     for other in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = other.node
-        if node.name == command.name and node.node_id != known and node.state != NodeState.OUT:
+        if (
+            node.name == command.name
+            and node.node_id != existing_id
+            and node.state != NodeState.OUT
+        ):
             raise Refused(f"a node named {node.name!r} exists already (node {node.node_id})")
     counters = get_counters(kv)
-    node_id = known or counters.next_node
+    node_id = existing_id or counters.next_node
     before = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
     node = Node(
         node_id=node_id,
@@ -322,10 +326,10 @@ def _issue(kv: Writer, command: commands.IssueCertificate) -> int:
             authority=_authority_version(kv),
         ),
     )
-    known = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
-    if known is not None:
-        node = msgspec.structs.replace(known.node, serial=command.serial)
-        records.put_node(kv, msgspec.structs.replace(known, node=node))
+    record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
+    if record is not None:
+        node = msgspec.structs.replace(record.node, serial=command.serial)
+        records.put_node(kv, msgspec.structs.replace(record, node=node))
         records.bump(kv)
     return 0
 
@@ -335,7 +339,7 @@ def _revoke(kv: Writer, command: commands.RevokeCertificates) -> int:
     for serial in command.serials:
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, serial))
         if certificate is None:
-            raise NotFound(f"no certificate in force has the serial {serial:x}")
+            raise NotFound(f"no current certificate has the serial {serial:x}")
         count += not certificate.revoked
     for serial in command.serials:
         certificate = get(kv, CertificateRecord, long_key(records.CERTIFICATE_PREFIX, serial))

@@ -1,4 +1,4 @@
-"""Reads the root group's records back as the cluster map: the same records give the same map."""
+"""Builds the cluster map deterministically from the root group's records."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from cfs.core.root.records import (
 
 
 def read_map(kv: Reader) -> ClusterMap | None:
-    """Build the map at the records' epoch; None before the cluster is made."""
+    """Build the current cluster map; return None if the cluster is not created yet."""
     cluster = records.get(kv, ClusterRecord, records.CLUSTER_KEY)
     if cluster is None:
         return None

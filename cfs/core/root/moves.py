@@ -1,4 +1,4 @@
-"""Moves: members of placement groups are replaced, one a group at a time.
+"""Moves that replace placement group members, one per group at a time.
 
     begin ──> copying ──switch──> switched ──end──> (no move)
                  │                  └──turn──> copying, the other way: the target is gone
@@ -7,8 +7,8 @@
 `begin` checks that the target may hold the group beside the others; from then on readers know of
 both places. `switch` lets the list name the target, at an epoch that storage nodes then require of
 writers. A list that is longer than the profile needs, since that was changed, is *cut*: its last
-member leaves by a switched move that has no target; turned, it is a member again. Who copies,
-seals, proves and deletes is `cfs.fs.root.placement.mover`.
+member leaves by a switched move that has no target; reversing that makes it a member again.
+`cfs.fs.root.placement.mover` copies, fences, verifies and deletes the fragments.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from cfs.core.root.records import MoveRecord, NodeRecord, PlacementRecord, get, 
 
 
 def begin(kv: Writer, command: commands.BeginMoves) -> int:
-    """Begin moves, all or none."""
+    """Atomically start moves of placement group members."""
     nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
     changed: dict[int, PlacementRecord] = {}
     for wanted in command.moves:
@@ -45,7 +45,7 @@ def begin(kv: Writer, command: commands.BeginMoves) -> int:
 
 
 def switch(kv: Writer, command: commands.SwitchMoves) -> int:
-    """Let lists name the targets; those that do already stay as they are."""
+    """Switch placement lists to their move targets, skipping those already switched."""
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:
@@ -65,7 +65,7 @@ def switch(kv: Writer, command: commands.SwitchMoves) -> int:
 
 
 def cut(kv: Writer, command: commands.CutLists) -> int:
-    """Let the last members leave lists that are too long, all or none."""
+    """Atomically start removing the last member of placement lists that are too long."""
     cluster = get(kv, records.ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     epoch = records.get_counters(kv).epoch + 1
@@ -83,7 +83,7 @@ def cut(kv: Writer, command: commands.CutLists) -> int:
 
 
 def turn(kv: Writer, command: commands.TurnMoves) -> int:
-    """Let switched moves go back: the sources hold what they held, until it is proven elsewhere."""
+    """Reverse switched moves; a source keeps its data until that is verified elsewhere."""
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:
@@ -101,7 +101,7 @@ def turn(kv: Writer, command: commands.TurnMoves) -> int:
 
 
 def end(kv: Writer, command: commands.EndMoves) -> int:
-    """Forget moves; what has none is no error."""
+    """End the moves of these placement groups, ignoring groups without one."""
     for number in command.unproven:
         move = _require(kv, number).move
         key = number_key(records.NODE_PREFIX, move.source if move is not None else 0)
@@ -138,7 +138,7 @@ def _check_target(
     if target is None or target.role != Role.STORAGE:
         raise NotFound(f"there is no storage node {wanted.target}")
     if target.state != NodeState.IN:
-        raise Retryable(f"{target.name} is {target.state}: nothing moves to it")
+        raise Retryable(f"{target.name} is {target.state} and cannot receive data")
     others = [nodes.get(m) for m in record.members if m != wanted.source]
     if wanted.target in record.members or any(
         o is not None and o.domain == target.domain for o in others

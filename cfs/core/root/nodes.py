@@ -26,7 +26,7 @@ from cfs.core.root.records import (
     number_key,
 )
 
-_AWAY = (NodeState.DOWN, NodeState.OUT)
+_OFFLINE = (NodeState.DOWN, NodeState.OUT)
 PROFILE_DATA_MAX = 16
 PROFILE_PARITY_MAX = 4
 _SETTINGS = {
@@ -47,41 +47,41 @@ def set_states(kv: Writer, command: commands.SetStates) -> int:
     """Change node states, all or none."""
     changed: list[NodeRecord] = []
     for change in command.changes:
-        known = get(kv, NodeRecord, number_key(records.NODE_PREFIX, change.node_id))
-        if known is None:
+        current = get(kv, NodeRecord, number_key(records.NODE_PREFIX, change.node_id))
+        if current is None:
             raise NotFound(f"there is no node {change.node_id}")
-        if known.node.state != change.old:
-            raise Retryable(f"node {known.node.name} is {known.node.state}, not {change.old}")
+        if current.node.state != change.old:
+            raise Retryable(f"node {current.node.name} is {current.node.state}, not {change.old}")
         try:
             new = NodeState(change.new)
         except ValueError as error:
-            raise Malformed(f"{change.new!r} is not a state of a node") from error
-        node = msgspec.structs.replace(known.node, state=new)
-        resting = new if change.settled else known.resting
-        stray = known.stray or (new == NodeState.OUT and node.role == Role.STORAGE)
-        changed.append(msgspec.structs.replace(known, node=node, resting=resting, stray=stray))
+            raise Malformed(f"{change.new!r} is not a valid node state") from error
+        node = msgspec.structs.replace(current.node, state=new)
+        resting = new if change.settled else current.resting
+        stray = current.stray or (new == NodeState.OUT and node.role == Role.STORAGE)
+        changed.append(msgspec.structs.replace(current, node=node, resting=resting, stray=stray))
     for record in changed:
         records.put_node(kv, record)
     if changed:
         records.bump(kv, placed=True)
-    if any(r.node.role == Role.STORAGE and r.node.state in _AWAY for r in changed):
+    if any(r.node.role == Role.STORAGE and r.node.state in _OFFLINE for r in changed):
         _note_degraded(kv)
     return len(changed)
 
 
 def set_node(kv: Writer, command: commands.SetNode) -> int:
-    """Change what is known of a node."""
-    known = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
-    if known is None:
+    """Change a node's address, failure domain or weight."""
+    record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
+    if record is None:
         raise NotFound(f"there is no node {command.node_id}")
     fields: dict[str, Any] = {
         name: value
         for name in ("host", "port", "domain", "weight")
         if (value := getattr(command, name)) is not None
     }
-    node = msgspec.structs.replace(known.node, **fields)
-    if node != known.node:
-        records.put_node(kv, msgspec.structs.replace(known, node=node))
+    node = msgspec.structs.replace(record.node, **fields)
+    if node != record.node:
+        records.put_node(kv, msgspec.structs.replace(record, node=node))
         records.bump(kv, placed=True)
     return command.node_id
 
@@ -91,7 +91,7 @@ def place(kv: Writer, command: commands.Place) -> int:
     counters = _check_plan(kv, command.placement_epoch)
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
-    known = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
+    nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
     for number, members in command.lists:
         before = get(kv, PlacementRecord, number_key(records.PLACEMENT_PREFIX, number))
         if before is None:
@@ -102,7 +102,7 @@ def place(kv: Writer, command: commands.Place) -> int:
             raise Retryable(f"a member of placement group {number} is being moved")
         if len(members) > cluster.profile.total:
             raise Malformed(f"placement group {number} would have {len(members)} members")
-        _check_members(known, number, members, len(before.members) if counters.written else 0)
+        _check_members(nodes, number, members, len(before.members) if counters.written else 0)
     for number, members in command.lists:
         _put_members(kv, counters, number, members)
     if command.lists:
@@ -113,10 +113,10 @@ def place(kv: Writer, command: commands.Place) -> int:
 
 
 def _check_members(
-    known: dict[int, Node], number: int, members: tuple[int, ...], held: int
+    by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int
 ) -> None:
-    """Check the members after the first `held`: those may share a domain that was set since."""
-    nodes = [known.get(m) for m in members]
+    """Validate a list's new members; the first `held` may have come to share a domain."""
+    nodes = [by_id.get(m) for m in members]
     if any(n is None or n.role != Role.STORAGE for n in nodes):
         raise NotFound(f"placement group {number} would hold an unknown storage node")
     domains = [n.domain for n in nodes if n is not None]
@@ -127,7 +127,7 @@ def _check_members(
 def _put_members(kv: Writer, counters: Counters, number: int, members: tuple[int, ...]) -> None:
     before = get(kv, PlacementRecord, number_key(records.PLACEMENT_PREFIX, number))
     assert before is not None
-    # Appending leaves the epoch: what was written by the shorter list lies where it belongs.
+    # Appending keeps the epoch, because data written under the shorter list is placed correctly.
     epoch = before.epoch if counters.written else counters.epoch + 1
     records.put_list(kv, number, msgspec.structs.replace(before, members=members, epoch=epoch))
 
@@ -135,14 +135,14 @@ def _put_members(kv: Writer, counters: Counters, number: int, members: tuple[int
 def place_groups(kv: Writer, command: commands.PlaceGroups) -> int:
     """Set the replicas of Raft groups."""
     _check_plan(kv, command.placement_epoch)
-    known = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
+    nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
     for group in command.groups:
         if get(kv, ShardPlacement, number_key(records.GROUP_PREFIX, group.group)) is None:
             raise NotFound(f"there is no Raft group {group.group}")
         members = group.voters + group.learners
         if not group.voters or len(set(members)) != len(members):
             raise Malformed(f"Raft group {group.group} would have no voter, or one twice")
-        if any((n := known.get(m)) is None or n.role != Role.META for m in members):
+        if any((n := nodes.get(m)) is None or n.role != Role.META for m in members):
             raise NotFound(f"Raft group {group.group} would be held by an unknown meta node")
     for group in command.groups:
         records.put_group(kv, group)
@@ -155,7 +155,7 @@ def _check_plan(kv: Reader, placement_epoch: int) -> Counters:
     counters = get_counters(kv)
     if counters.placement_epoch != placement_epoch:
         raise Retryable(
-            f"nodes or placement changed at epoch {counters.placement_epoch}: plan anew"
+            f"nodes or placement changed at epoch {counters.placement_epoch}: plan again"
         )
     return counters
 
@@ -176,33 +176,33 @@ def issue_sessions(kv: Writer, command: commands.IssueSessions) -> int:
 
 def set_disks(kv: Writer, command: commands.SetDisks) -> int:
     """Remember a storage node's disks; the map does not show them."""
-    known = _node(kv, command.node_id)
+    record = _node(kv, command.node_id)
     records.put_node(
         kv,
-        msgspec.structs.replace(known, disks=command.disks, mended_ms=command.mended_ms),
+        msgspec.structs.replace(record, disks=command.disks, mended_ms=command.mended_ms),
     )
     return len(command.disks)
 
 
 def tidied(kv: Writer, command: commands.Tidied) -> int:
-    """Note that a node holds nothing of others' any more."""
-    known = _node(kv, command.node_id)
-    records.put_node(kv, msgspec.structs.replace(known, stray=False))
+    """Record that a node no longer holds misplaced fragments."""
+    record = _node(kv, command.node_id)
+    records.put_node(kv, msgspec.structs.replace(record, stray=False))
     return command.node_id
 
 
 def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
-    """Forget a node and refuse its certificates."""
+    """Remove a node and revoke its certificates."""
     node = _node(kv, command.node_id).node
     if node.state == NodeState.IN:
-        raise Refused(f"{node.name} is in: drain it first (cfs admin node drain)")
+        raise Refused(f"{node.name} is in service: drain it first (cfs admin node drain)")
     lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
     held = sum(
         node.node_id in r.members or (r.move is not None and node.node_id in _parties(r.move))
         for r in lists
     )
     if held:
-        raise Refused(f"{node.name} still has its place in {held} placement groups: drain it first")
+        raise Refused(f"{node.name} is still a member of {held} placement groups: drain it first")
     groups = records.get_all(kv, ShardPlacement, records.GROUP_PREFIX)
     if any(node.node_id in g.voters + g.learners for g in groups):
         raise Refused(f"{node.name} still holds metadata: drain it first")
@@ -215,23 +215,23 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
 
 
 def set_profile(kv: Writer, command: commands.SetProfile) -> int:
-    """Change the erasure profile for what is written from now on."""
+    """Change the erasure profile for new writes."""
     profile = command.profile
     if not (1 <= profile.data <= PROFILE_DATA_MAX and 1 <= profile.parity <= PROFILE_PARITY_MAX):
-        raise Malformed(f"{profile.data}+{profile.parity} is no usable erasure profile")
+        raise Malformed(f"{profile.data}+{profile.parity} is not a usable erasure profile")
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     nodes = [r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)]
     domains = {n.domain for n in nodes if n.role == Role.STORAGE and n.state == NodeState.IN}
     if len(domains) < profile.total:
         raise Refused(
-            f"the profile {profile.data}+{profile.parity} needs {profile.total} failure domains "
-            f"and {len(domains)} are in: add storage nodes first"
+            f"the profile {profile.data}+{profile.parity} needs {profile.total} failure "
+            f"domains and {len(domains)} are in service: add storage nodes first"
         )
     if profile != cluster.profile:
         changed = msgspec.structs.replace(cluster, profile=profile)
         kv.put(records.CLUSTER_KEY, records.encode(changed))
-        # Nobody may go on writing by a map that has the profile of before.
+        # Fence writers whose map still has the old profile.
         epoch = get_counters(kv).epoch + 1
         lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
         for number, record in enumerate(lists):
@@ -242,14 +242,14 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
 
 
 def whole(kv: Writer, command: commands.Whole) -> int:
-    """Note that every segment has the profile's form, if nothing happened since."""
+    """Clear the degraded marker, unless it was set again after the command's epoch."""
     if command.epoch == degraded_since(kv):
         kv.delete(records.DEGRADED_KEY)
     return command.epoch
 
 
 def degraded_since(kv: Reader) -> int:
-    """Give the epoch since which segments may have another form; 0: none has."""
+    """Return the epoch since which segments may deviate from the erasure profile, or 0."""
     record = get(kv, records.DegradedRecord, records.DEGRADED_KEY)
     return 0 if record is None else record.epoch
 
@@ -261,28 +261,28 @@ def _note_degraded(kv: Writer) -> None:
 
 def set_setting(kv: Writer, command: commands.Set) -> int:
     """Change a setting."""
-    known = read_settings(kv)
+    settings = read_settings(kv)
     if command.name not in _SETTINGS:
-        raise NotFound(f"there is no setting {command.name!r}; there are {', '.join(_SETTINGS)}")
+        raise NotFound(f"there is no setting {command.name!r}; choose from {', '.join(_SETTINGS)}")
     low, high = _SETTINGS[command.name]
     if not low <= command.value <= high:
-        raise Refused(f"{command.name} lies between {low:g} and {high:g}")
-    value = type(getattr(known, command.name))(command.value)
-    changed = msgspec.structs.replace(known, **{command.name: value})
+        raise Refused(f"{command.name} must be between {low:g} and {high:g}")
+    value = type(getattr(settings, command.name))(command.value)
+    changed = msgspec.structs.replace(settings, **{command.name: value})
     kv.put(records.SETTINGS_KEY, records.encode(changed))
     return 0
 
 
 def read_settings(kv: Reader) -> SettingsRecord:
-    """Give the settings in force."""
+    """Return the current cluster settings."""
     return get(kv, SettingsRecord, records.SETTINGS_KEY) or SettingsRecord()
 
 
 def _node(kv: Reader, node_id: int) -> NodeRecord:
-    known = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
-    if known is None:
+    record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
+    if record is None:
         raise NotFound(f"there is no node {node_id}")
-    return known
+    return record
 
 
 def _parties(move: MoveRecord) -> tuple[int, int]:

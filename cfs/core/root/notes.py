@@ -1,4 +1,4 @@
-"""Commands that only remember: what scrub found, what happened."""
+"""Root group commands that record scrub findings and cluster events."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from cfs.core.root.command import Command
 
 
 class NoteFindings(Command, frozen=True, kw_only=True, tag="found"):
-    """Remember what scrub found. Value: how many were new."""
+    """Record scrub findings. Returns how many were new."""
 
     findings: tuple[Finding, ...]
     now_ms: int
 
 
 class NoteEvent(Command, frozen=True, kw_only=True, tag="event"):
-    """Remember that something happened that no other command says."""
+    """Record a cluster event that does not derive from another command."""
 
     kind: str
     text: str
@@ -22,9 +22,9 @@ class NoteEvent(Command, frozen=True, kw_only=True, tag="event"):
 
 
 class CloseFindings(Command, frozen=True, kw_only=True, tag="unfound"):
-    """A whole look at these kinds that began at `before_ms` did not find the others again.
+    """Close the findings of these kinds not seen by a full check begun at `before_ms`.
 
-    `where`: names of the nodes that were looked at; empty: all.
+    `where` names the nodes that were checked; empty means all.
     """
 
     kinds: tuple[str, ...]

@@ -1,8 +1,8 @@
-"""Quotas as the root group knows them, and how a limit is divided among shards.
+"""The root group's quota records, and the division of a limit among shards.
 
     marking ──> limiting ──> active ──> clearing ──> forgotten
      a tree is   caps are     it is      limits are off, a tree's
-     walked      being set    in force   marks are being taken away
+     walked      being set    enforced   marks are being taken away
 
 A user's or group's quota begins with limiting. What each shard may use (its *cap*) is decided by
 `share` and `raised`: caps never add up to more than the limit, or what is used already.
@@ -29,7 +29,7 @@ LIMIT_MAX = 1 << 62
 
 
 class QuotaPhase(enum.IntEnum):
-    """Where a quota stands."""
+    """The lifecycle phase of a quota."""
 
     MARKING = 0
     LIMITING = 1
@@ -42,27 +42,27 @@ class QuotaRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     domain: Domain
     name: str
-    """The path of a tree, the name of a user or group, when it was set."""
+    """The tree's path, or the user or group name, at the time the quota was set."""
     phase: QuotaPhase
     bytes_hard: int = UNLIMITED
     bytes_soft: int = UNLIMITED
     inodes_hard: int = UNLIMITED
     inodes_soft: int = UNLIMITED
     grace_s: int = GRACE_S
-    """How long a soft limit may be passed."""
+    """How long a soft limit may be exceeded."""
     bytes_over_ms: int = 0
-    """Since when the soft limit is passed; 0: it is not."""
+    """The time at which usage exceeded the soft limit, or 0 if it is within the limit."""
     inodes_over_ms: int = 0
     version: int = 0
     """Rises with every change of the record."""
 
 
 class PutQuota(Command, frozen=True, kw_only=True, tag="quota"):
-    """Set a quota's record. Value: the version of what is limited. Refused for another version."""
+    """Store a quota record unless it changed concurrently. Returns the new quota version."""
 
     record: QuotaRecord
     was: int
-    """The version it was made from; 0: there is none."""
+    """The expected version of the existing record, or 0 if there must be none."""
 
 
 class ForgetQuota(Command, frozen=True, kw_only=True, tag="unquota"):
@@ -72,7 +72,7 @@ class ForgetQuota(Command, frozen=True, kw_only=True, tag="unquota"):
 
 
 class RaiseTerm(Command, frozen=True, kw_only=True, tag="quotaterm"):
-    """Let the terms that shards hear begin at `base`: after a restore they may know later ones."""
+    """Raise the offset of quota terms, since shards may have seen later ones after a restore."""
 
     base: int
 
@@ -83,12 +83,12 @@ def key_of(domain: Domain) -> bytes:
 
 
 def read_all(kv: Reader) -> list[QuotaRecord]:
-    """Give every quota: trees, users, groups."""
+    """Return all quotas of trees, users and groups."""
     return records.get_all(kv, QuotaRecord, QUOTA_PREFIX)
 
 
 def find(kv: Reader, domain: Domain) -> QuotaRecord | None:
-    """Give one quota."""
+    """Return one quota, or None."""
     return get(kv, QuotaRecord, key_of(domain))
 
 
@@ -96,11 +96,11 @@ def put(kv: Writer, command: PutQuota) -> int:
     """Apply `PutQuota`."""
     record = command.record
     check(record)
-    there = find(kv, record.domain)
-    if (0 if there is None else there.version) != command.was:
+    existing = find(kv, record.domain)
+    if (0 if existing is None else existing.version) != command.was:
         raise Retryable(f"the quota of {record.name} has changed meanwhile")
-    if there is None and len(read_all(kv)) >= QUOTAS_MAX:
-        raise Refused(f"there are {QUOTAS_MAX} quotas, the most there can be: remove some")
+    if existing is None and len(read_all(kv)) >= QUOTAS_MAX:
+        raise Refused(f"the limit of {QUOTAS_MAX} quotas is reached: remove some")
     version = get_counters(kv).quota_version + 1
     kv.put(key_of(record.domain), encode(msgspec.structs.replace(record, version=version)))
     return _count(kv, version)
@@ -110,13 +110,13 @@ def forget(kv: Writer, command: ForgetQuota) -> int:
     """Apply `ForgetQuota`."""
     record = find(kv, command.domain)
     if record is not None and record.phase != QuotaPhase.CLEARING:
-        raise Refused(f"the quota of {record.name} is in force: remove it first")
+        raise Refused(f"the quota of {record.name} is still active: remove it first")
     kv.delete(key_of(command.domain))
     return _count(kv, get_counters(kv).quota_version + 1)
 
 
 def raise_term(kv: Writer, command: RaiseTerm) -> int:
-    """Apply `RaiseTerm`."""
+    """Raise the offset added to the leader's term in quota commands (`RaiseTerm`)."""
     counters = get_counters(kv)
     base = max(counters.quota_base, command.base)
     records.put_counters(kv, msgspec.structs.replace(counters, quota_base=base))
@@ -129,35 +129,37 @@ def _count(kv: Writer, version: int) -> int:
 
 
 def check(record: QuotaRecord) -> None:
-    """Raise Malformed for limits that cannot be."""
+    """Raise Malformed for invalid quota limits."""
     for what, hard, soft in (
         ("bytes", record.bytes_hard, record.bytes_soft),
         ("inodes", record.inodes_hard, record.inodes_soft),
     ):
         if not UNLIMITED <= hard <= LIMIT_MAX or not UNLIMITED <= soft <= LIMIT_MAX:
-            raise Malformed(f"{max(hard, soft)} {what} cannot be a limit")
+            raise Malformed(f"{max(hard, soft)} {what} is not a valid limit")
         if UNLIMITED < hard < soft:
             raise Malformed(f"the soft limit of {what} is above the hard one: {soft} > {hard}")
     if not 0 <= record.grace_s <= 3650 * 86_400:
-        raise Malformed(f"a grace of {record.grace_s} s; up to ten years, please")
+        raise Malformed(
+            f"a grace period of {record.grace_s} s is out of range: use up to ten years"
+        )
 
 
 def require(kv: Reader, domain: Domain) -> QuotaRecord:
-    """Give one quota. Raises NotFound."""
+    """Return one quota. Raises NotFound."""
     record = find(kv, domain)
     if record is None:
         raise NotFound("there is no such quota; see cfs quota list")
     return record
 
 
-# --- how much, and who ---------------------------------------------------------------------------
+# --- effective limits and their division among shards
 
 
 def limits(record: QuotaRecord, now_ms: int) -> tuple[int, int]:
-    """Give the bytes and inodes that hold now: a soft limit counts as hard after its grace.
+    """Return the effective byte and inode limits; a soft limit hardens after its grace.
 
-    Until then one without a hard limit has one beyond reach: where there is a limit, clients have
-    room charged before they accept bytes, so it can hold from one moment to the next.
+    Until then, a quota with only a soft limit gets an unreachably high one. Any limit makes clients
+    reserve quota before they accept writes, so the soft limit can take effect immediately.
     """
     return (
         _limit(record.bytes_hard, record.bytes_soft, record.bytes_over_ms, record.grace_s, now_ms),
@@ -174,13 +176,13 @@ def _limit(hard: int, soft: int, over_ms: int, grace_s: int, now_ms: int) -> int
 
 
 def limits_something(record: QuotaRecord) -> bool:
-    """Tell whether any limit is set: if not, nobody knows of it any more."""
+    """Return whether a quota record sets any limit."""
     limits_ = record.bytes_hard, record.bytes_soft, record.inodes_hard, record.inodes_soft
     return any(limit != UNLIMITED for limit in limits_)
 
 
 def noted(record: QuotaRecord, used: tuple[int, int], now_ms: int) -> QuotaRecord:
-    """Note since when the soft limits are passed, by what is used."""
+    """Return the record with the times at which its soft limits were exceeded updated."""
     over = {
         "bytes_over_ms": _over(used[0], record.bytes_soft, record.bytes_over_ms, now_ms),
         "inodes_over_ms": _over(used[1], record.inodes_soft, record.inodes_over_ms, now_ms),
@@ -195,10 +197,10 @@ def _over(used: int, soft: int, since_ms: int, now_ms: int) -> int:
 
 
 def share(limit: int, taken: Sequence[int], wanting: int = -1, need: int = 0) -> list[int]:
-    """Give each shard its cap: what it has taken, and a part of what is left.
+    """Divide a quota limit among shards: each gets its usage plus part of the remainder.
 
-    The one that is `wanting` gets what it needs first, and half of the rest. When more is taken
-    than there may be, shards have parts of the limit as they have of what is taken.
+    The shard `wanting` first gets its `need` or half of the remainder, whichever is more. If usage
+    exceeds the limit, the limit is divided in proportion to usage.
     """
     if limit == UNLIMITED:
         return [UNLIMITED] * len(taken)
@@ -211,28 +213,28 @@ def share(limit: int, taken: Sequence[int], wanting: int = -1, need: int = 0) ->
         given = min(left, max(need, left // 2))
         caps[wanting] += given
         left -= given
-    each = left // len(caps)
-    return [cap + each for cap in caps]
+    per_shard = left // len(caps)
+    return [cap + per_shard for cap in caps]
 
 
 def raised(limit: int, caps: Sequence[int], wanted: Sequence[int]) -> list[int]:
-    """Give the caps after raising towards those wanted as far as the limit goes.
+    """Raise the shards' quota caps towards `wanted`, as far as the limit allows.
 
-    `caps` are in force; those that were to be lowered are lower by now, if they could be.
+    `caps` are the current caps, after any planned reductions that were possible.
     """
     if limit == UNLIMITED:
         return list(wanted)
     left = max(0, limit - sum(caps))
-    found = []
+    new_caps = []
     for cap, want in zip(caps, wanted, strict=True):
         more = max(0, min(want - cap, left))
-        found.append(cap + more)
+        new_caps.append(cap + more)
         left -= more
-    return found
+    return new_caps
 
 
 def is_tree(record: QuotaRecord) -> bool:
-    """Tell whether it is a directory tree's."""
+    """Return whether a quota applies to a directory tree."""
     return record.domain.kind == TREE
 
 

@@ -69,11 +69,11 @@ TRASH_KEY = b"y"
 SECRET_CA = "ca"  # noqa: S105 - a name
 """Name of the secret that holds the certificate authority's private key."""
 SECRET_CA_NEXT = "ca-next"  # noqa: S105 - a name
-"""The authority that is trusted already and will issue next."""
+"""Name of the secret for the CA that is already trusted and will issue next."""
 
 
 class ClusterRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What is decided when the cluster is made; only the authority may change."""
+    """The cluster's identity and basic parameters, set when it is created."""
 
     cluster_id: bytes
     name: str
@@ -82,14 +82,14 @@ class ClusterRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     placement_count: int
     profile: Profile
     ca_bundle: bytes
-    """Certificates of every authority still trusted (PEM)."""
+    """The certificates of all trusted CAs, in PEM format."""
     created_ms: int
     authority: int = 0
-    """Counts changes of the authority or of what is trusted."""
+    """A counter of changes to the CA or the trust bundle."""
 
 
 class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Numbers that only rise."""
+    """The cluster's monotonically increasing counters."""
 
     epoch: int = 1
     next_node: int = 1
@@ -97,31 +97,31 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     next_round: int = 1
     key_version: int = 1
     placement_epoch: int = 1
-    """Epoch of the last change of nodes, states or placement: what a plan was made from."""
+    """The epoch of the last change to nodes or placement, used to reject stale plans."""
     written: bool = False
     """A client was given a session: data may exist from then on."""
     next_job: int = 1
     next_snapshot: int = 1
     quota_version: int = 0
-    """Of the set of what is limited by quotas."""
+    """The version of the set of quotas."""
     quota_base: int = 0
-    """Added to the leader's term where shards remember it; see `quotas.RaiseTerm`."""
+    """An offset added to the leader's term in quota commands; see `quotas.RaiseTerm`."""
     level: Annotated[int, Since(2)] = 1
-    """Of the cluster; see `cfs.core.levels`."""
+    """The cluster's feature level; see `cfs.core.levels`."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A node as the map shows it, and what it returns to."""
+    """A node's map entry, with its recovery and disk state."""
 
     node: Node
     resting: NodeState
-    """The state it has again when it comes back from DOWN."""
+    """The state that the node resumes when it returns from DOWN."""
     stray: bool = False
-    """It was OUT: it may hold fragments that are others' by now."""
+    """Whether the node may hold fragments that now belong elsewhere, as after being OUT."""
     disks: tuple[bytes, ...] = ()
-    """Ids of the disks its fragments are on; one that is missing is to be repaired."""
+    """The ids of the node's disks; a missing one triggers a repair."""
     mended_ms: int = 0
-    """`StoreStat.lost_ms` of the newest loss that was made good."""
+    """The `StoreStat.lost_ms` of the latest fragment loss that was repaired."""
 
 
 class MoveRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -138,7 +138,7 @@ class PlacementRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
     members: tuple[int, ...]
     epoch: int = 0
-    """Of the map in which `members` last changed."""
+    """The map epoch at which `members` last changed."""
     move: MoveRecord | None = None
 
 
@@ -148,11 +148,11 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     token_id: bytes
     role: str
     expires_ms: int
-    """Wall clock."""
+    """The wall-clock time at which the token expires."""
     serial: int
     """Serial of the certificate inside the token."""
     used_by: bytes = b""
-    """Digest of the public key it enrolled; empty: unused. The same key may ask again."""
+    """The digest of the enrolled public key, which may retry; empty if the token is unused."""
     node_id: int = 0
     revoked: bool = False
 
@@ -167,7 +167,7 @@ class CertificateRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     expires_ms: int
     revoked: bool = False
     authority: int = 0
-    """`ClusterRecord.authority` when it was issued: its holder got the bundle of that time."""
+    """The CA version at issue, which identifies the trust bundle that the holder received."""
 
 
 class SecretRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -177,20 +177,20 @@ class SecretRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class Phase(enum.IntEnum):
-    """Where a garbage round stands."""
+    """The phase of a garbage collection round."""
 
     CONDEMNING = 0
-    """Condemned in some shards, perhaps all; nothing deleted."""
+    """Some or all shards refuse new references to the segments; nothing is deleted yet."""
     DELETING = 1
-    """Every shard confirmed it: fragments are being deleted. There is no way back."""
+    """Every shard has confirmed the round, and fragments are being deleted irreversibly."""
     WITHDRAWING = 2
-    """Some shard still refers to a segment of it: being withdrawn."""
+    """The round is being cancelled because a shard still references one of its segments."""
     OWED = 3
-    """Collected in every shard; `pending` nodes still have to delete when they are back."""
+    """All shards have finished, but the offline `pending` nodes must still delete."""
 
 
 class RoundRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A garbage round."""
+    """A garbage collection round."""
 
     number: int
     phase: Phase
@@ -200,35 +200,35 @@ class RoundRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What an administrator may change while the cluster runs; units are in the names."""
+    """The cluster settings that an administrator can change at run time."""
 
     grace_s: float = 600.0
-    """How long a node is down before its data is re-homed."""
+    """How long a node may be down before its data is rebuilt elsewhere."""
     share_max: float = 0.34
-    """More of a role missing at once than this is a network fault, and nothing is re-homed."""
+    """The fraction of a role's nodes down above which a partition is assumed: no rebuild."""
     repair_rate: int = 100 << 20
-    """Bytes a second of repair, before a job's own rate is set."""
+    """The default rate limit of repair jobs, in bytes per second."""
     move_rate: int = 50 << 20
-    """Bytes a second of drain and rebalance."""
+    """The default rate limit of drain and rebalance jobs, in bytes per second."""
     warn_share: float = 0.80
-    """A disk fuller than this is warned of."""
+    """The disk usage fraction above which a warning is raised."""
     critical_share: float = 0.92
     uneven_share: float = 0.10
-    """A storage node further from its share than this part of it has the data evened out; 0: no."""
+    """The relative imbalance of a node that triggers a rebalance; 0 disables it."""
     quiet_rate: int = 20 << 20
-    """Bytes a second of a rebalance that nobody asked for."""
+    """The rate limit of an automatic rebalance, in bytes per second."""
     site_period_s: Annotated[float, Since(2)] = 15.0
-    """How often a site that follows asks for what has changed."""
+    """The interval at which a secondary site fetches a recovery point."""
 
 
 class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Since this epoch segments may have been written in another form than the profile's."""
+    """The epoch since which segments may deviate from the erasure profile."""
 
     epoch: int
 
 
 class JobState(enum.StrEnum):
-    """Where a job stands; the last two are for ever."""
+    """The state of a job; DONE and CANCELLED are final."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -239,41 +239,41 @@ class JobState(enum.StrEnum):
 
 
 class JobRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A long operation: what to do, and how far it is."""
+    """A background job with its parameters and progress."""
 
     number: int
     kind: str
     spec: dict[str, Any]
-    """What to do, in the kind's own words."""
+    """The parameters specific to the job's kind."""
     key: str
-    """At most one job that is not over has this key; empty: any number."""
+    """An exclusion key: at most one unfinished job has it, unless it is empty."""
     state: JobState
     started_by: str
     started_ms: int
     updated_ms: int
     rate: int = 0
-    """Most bytes a second; 0: no bound."""
+    """The rate limit in bytes per second; 0 means unlimited."""
     unit: str = "bytes"
-    """What `done` and `total` count."""
+    """The unit of `done` and `total`."""
     done: int = 0
     total: int = 0
-    """0: not known yet."""
+    """The total amount of work, or 0 if it is not known yet."""
     cursor: bytes = b""
-    """Where the next leader goes on, in the kind's own encoding."""
+    """The position at which the next leader resumes the job, encoded by the job's kind."""
     findings: int = 0
     message: str = ""
-    """What it is doing, for people."""
+    """A human-readable description of the job's current activity."""
     last_error: str = ""
     result: dict[str, Any] = {}
 
 
 class SnapshotPhase(enum.IntEnum):
-    """Where a snapshot stands."""
+    """The lifecycle phase of a snapshot."""
 
     TAKING = 0
     READY = 1
     DELETING = 2
-    """Out of sight; shards still have to drop it."""
+    """The snapshot is hidden from users, but shards still have to drop it."""
 
 
 class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -284,7 +284,7 @@ class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Which snapshots are taken of a directory by themselves: period to how many are kept."""
+    """A directory's snapshot schedule: the number of snapshots to keep per period."""
 
     scope: int
     path: str
@@ -292,7 +292,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
 
 class TrashRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """How long what is removed stays in the trash, and whether every shard knows."""
+    """The trash retention time, and whether every shard has received it."""
 
     keep_s: int = 0
     told: bool = True
@@ -312,12 +312,12 @@ _VERSION_BYTE = bytes([VERSION])
 
 
 def add_kind(kind: type) -> None:
-    """Make a record readable that another module of this package owns."""
+    """Register a decoder for a record type defined in another module of this package."""
     _DECODERS[kind] = msgspec.msgpack.Decoder(kind)
 
 
 def encode(record: object) -> bytes:
-    """Give the stored bytes of a record."""
+    """Encode a record for storage."""
     return _VERSION_BYTE + levels.pack(record)
 
 
@@ -353,12 +353,12 @@ def get_all(kv: Reader, kind: type[_T], prefix: bytes) -> list[_T]:
 
 
 def get_counters(kv: Reader) -> Counters:
-    """Read the counters; their first values before the cluster is made."""
+    """Read the counters, or their initial values if the cluster is not created yet."""
     return get(kv, Counters, COUNTERS_KEY) or Counters()
 
 
 def bump(kv: Writer, *, placed: bool = False, **fields: Any) -> None:
-    """Raise the epoch, and with `placed` what plans are checked against; set counters."""
+    """Increment the map epoch and set counters; `placed` also invalidates placement plans."""
     counters = get_counters(kv)
     epoch = counters.epoch + 1
     if placed:

@@ -18,16 +18,19 @@ from cfs.core.root.sites import read_site
 
 
 class ReplicationRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """This site's controls."""
+    """This site's replication controls."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
     paused_term: int = 0
     """The site term in which replication was paused, or 0. A failover ends the pause."""
     rate: int = 0
-    """Bytes a second; 0: no limit."""
+    """The replication rate limit in bytes per second; 0 means unlimited."""
     evicted_moment: int = 0
-    """The last recovery point of which a full secondary released data; see `cfs.fs.root.sites.space`."""
+    """The last recovery point from which a full secondary evicted data.
+
+    See `cfs.fs.root.sites.space`.
+    """
 
 
 records.add_kind(ReplicationRecord)
@@ -44,12 +47,12 @@ class SetReplication(Command, frozen=True, kw_only=True, tag="replication"):
 
 
 def read_replication(kv: Reader) -> ReplicationRecord:
-    """Return this site's controls."""
+    """Return this site's replication controls."""
     return records.get(kv, ReplicationRecord, records.REPLICATION_KEY) or ReplicationRecord()
 
 
 def is_paused(kv: Reader) -> bool:
-    """Tell whether an operator of this site has paused replication."""
+    """Return whether an operator of this site has paused replication."""
     site = read_site(kv)
     return site is not None and read_replication(kv).paused_term == site.term
 

@@ -1,10 +1,10 @@
-"""Garbage rounds as the root group remembers them: numbered once, moved only forward.
+"""The root group's garbage collection rounds, which only move forward through phases.
 
     CONDEMNING ──> DELETING ──> OWED ──> closed
         └────────> WITHDRAWING ────────> closed     (DELETING closes when nothing is pending)
 
 Numbers are never reused, so a shard that hears of a closed round knows it is over. What a round
-means to a shard is `cfs.core.meta`; who drives it is `cfs.fs.root.segments.collector`.
+means to a shard is `cfs.core.meta`; `cfs.fs.root.segments.collector` drives it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cfs.core.root import commands, records
 from cfs.core.root.records import Phase, RoundRecord, encode, get, get_counters, long_key
 
 OPEN_ROUNDS_MAX = 256
-"""Bounds what the group remembers: 256 rounds of 4,096 segments are 16 MiB."""
+"""The most open garbage collection rounds: 256 rounds of 4,096 segments take 16 MiB."""
 
 _NEXT: dict[Phase, tuple[Phase, ...]] = {
     Phase.CONDEMNING: (Phase.DELETING, Phase.WITHDRAWING),
@@ -29,12 +29,12 @@ _NEXT: dict[Phase, tuple[Phase, ...]] = {
 
 
 def read_rounds(kv: Reader) -> list[RoundRecord]:
-    """Give every round that is not closed, oldest first."""
+    """Return the open garbage collection rounds, oldest first."""
     return records.get_all(kv, RoundRecord, records.ROUND_PREFIX)
 
 
 def open_round(kv: Writer, command: commands.OpenRound) -> int:
-    """Give the round its number."""
+    """Open a garbage collection round and return its number."""
     if not 0 < len(command.segments) <= commands.ROUND_SEGMENTS_MAX:
         raise Malformed(f"a garbage round over {len(command.segments)} segments")
     if any(len(s) != SEGMENT_ID_BYTES for s in command.segments):
@@ -52,7 +52,7 @@ def open_round(kv: Writer, command: commands.OpenRound) -> int:
 
 
 def advance(kv: Writer, command: commands.AdvanceRound) -> int:
-    """Move a round on; again to where it stands changes nothing."""
+    """Advance a garbage collection round; repeating its current phase changes nothing."""
     record = _require(kv, command.number)
     try:
         phase = Phase(command.phase)
@@ -68,7 +68,7 @@ def advance(kv: Writer, command: commands.AdvanceRound) -> int:
 
 
 def deleted(kv: Writer, command: commands.RoundDeleted) -> int:
-    """Take nodes off the pending ones. Value: how many are left."""
+    """Record that nodes have deleted a round's fragments; return how many nodes remain."""
     record = _require(kv, command.number)
     if record.phase not in (Phase.DELETING, Phase.OWED):
         raise Refused(f"round {record.number} is {record.phase.name}: nothing is deleted in it")
@@ -78,7 +78,7 @@ def deleted(kv: Writer, command: commands.RoundDeleted) -> int:
 
 
 def close(kv: Writer, command: commands.CloseRound) -> int:
-    """Forget a round; one already forgotten is no error."""
+    """Close a garbage collection round; closing it again is not an error."""
     record = get(kv, RoundRecord, long_key(records.ROUND_PREFIX, command.number))
     if record is None:
         return command.number

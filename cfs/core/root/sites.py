@@ -1,6 +1,6 @@
-"""What the root group knows of another site: who writes, who follows, up to which moment.
+"""The root group's record of this site's role, peer and last recovery point.
 
-A cluster that was never told of another has no record, and writes.
+A cluster that has never had a peer site has no record and acts as a primary.
 """
 
 from __future__ import annotations
@@ -21,81 +21,81 @@ ABSENT = b"-"
 SECRET_LINK = "site-link"  # noqa: S105 - a name
 """Name of the secret that holds this site's identity at the other one."""
 SECRET_FOLLOWS = "site-follows"  # noqa: S105 - a name
-"""The other site's name, in a cluster that was made to follow it."""
+"""Name of the secret that holds the primary's name in a cluster created as a secondary."""
 SECRET_CONFLICTS = "site-conflicts"  # noqa: S105 - a name
-"""Files that both sites had changed; among the secrets, as only administrators are to read it."""
+"""Name of the secret that lists failback conflicts, which only administrators may read."""
 PLAIN = frozenset({SECRET_FOLLOWS, SECRET_CONFLICTS})
-"""What lies there unwrapped."""
+"""The secrets that are stored without encryption."""
 SHARED = (
     records.SNAPSHOT_PREFIX,
     records.SCHEDULE_PREFIX,
     records.TRASH_KEY,
     QUOTA_PREFIX,
 )
-"""Records of the root group that both sites have."""
+"""The key prefixes of the root records that are replicated between sites."""
 
 
 class SiteRole(enum.StrEnum):
-    """What a site does."""
+    """A site's role: primary (WRITES), secondary (FOLLOWS) or diverged (ASIDE)."""
 
     WRITES = "writes"
     FOLLOWS = "follows"
     ASIDE = "aside"
-    """It wrote until it heard that the other site had taken over; what it has is to be merged."""
+    """A former primary with unmerged changes, which has learned of a failover."""
 
 
 class Opening(enum.IntEnum):
-    """How far a site is that begins to write."""
+    """The progress of a site's promotion to primary."""
 
     DONE = 0
     DECIDED = 1
-    """No shard takes changes yet, and the moment that both sites have is to be marked."""
+    """No shard is writable yet, and the common recovery point must still be marked."""
     ALONE = 2
-    """The same, and that moment is to be kept: the other site did not hand over."""
+    """As DECIDED, but in a forced failover, so the common recovery point must be retained."""
     MARKED = 3
-    """Some shards may take changes."""
+    """The common recovery point is marked, and some shards may already be writable."""
 
 
 class SiteRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """This site, as it sees itself."""
+    """This site's role and replication state."""
 
     LEVEL: ClassVar[int] = 2
 
     role: str
     peer: str
-    """Name of the other site's cluster; empty: it was forgotten."""
+    """The peer site's cluster name; empty if the peer was removed."""
     term: int = 1
     moment: int = 0
-    """The last one that both sites have."""
+    """The last recovery point that both sites have."""
     moment_ms: int = 0
-    """Not after it, by the clock here: a follower notes when it asked."""
+    """A lower bound on the recovery point's local time: when the secondary requested it."""
     arrived_ms: int = 0
-    """When it was seen here, by the clock here."""
+    """The local time at which the recovery point became visible here."""
     common: int = 0
-    """Epoch of the snapshot of the last common moment, where the other site did not hand over."""
+    """The epoch of the snapshot of the last common recovery point, after a forced failover."""
     showing: int = 0
-    """A moment that is all here and not all seen: it has to be finished first."""
+    """A recovery point that is fully staged but partly applied; it must be finished first."""
     handed: int = 0
-    """The moment at which it stopped for the other site, until that goes on from there."""
+    """The final recovery point of a planned failover, until the peer continues from it."""
     opening: int = 0
-    """See `Opening`."""
+    """The progress of this site's promotion to primary; see `Opening`."""
 
 
 records.add_kind(SiteRecord)
 
 
 class SetSite(Command, frozen=True, kw_only=True, tag="site"):
-    """Replace what this site is."""
+    """Replace this site's role and replication state."""
 
     LEVEL: ClassVar[int] = 2
 
     record: SiteRecord
     was: bytes = b""
-    """The record it replaces, as stored, or `ABSENT`; empty: whatever is there."""
+    """The expected stored site record, or `ABSENT`; empty replaces it unconditionally."""
 
 
 class Mirror(Command, frozen=True, kw_only=True, tag="mirror"):
-    """Have the snapshots, schedules, trash and quotas that the site that writes has."""
+    """Adopt the primary site's snapshots, schedules, trash retention and quotas."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -106,26 +106,26 @@ class Mirror(Command, frozen=True, kw_only=True, tag="mirror"):
 
 
 def read_site(kv: Reader) -> SiteRecord | None:
-    """Give what this site is; None: there is no other."""
-    known = records.get(kv, SiteRecord, SITE_KEY)
-    return known if known is not None and known.peer else None
+    """Return this site's record, or None if it has no peer."""
+    site = records.get(kv, SiteRecord, SITE_KEY)
+    return site if site is not None and site.peer else None
 
 
 def is_new(kv: Reader) -> bool:
-    """Tell whether this cluster was never told of another, nor has followed one yet."""
+    """Return whether this cluster has never had a peer site."""
     return kv.get(SITE_KEY) is None
 
 
 def follows(kv: Reader) -> str:
-    """Name the site that writes, if it is the other one."""
-    known = read_site(kv)
-    return known.peer if known is not None and known.role != SiteRole.WRITES else ""
+    """Return the primary site's name if that is the peer, otherwise an empty string."""
+    site = read_site(kv)
+    return site.peer if site is not None and site.role != SiteRole.WRITES else ""
 
 
 def set_site(kv: Writer, command: SetSite) -> int:
-    """Apply `SetSite`."""
+    """Replace the site record, and increment the map epoch if the primary changed."""
     if command.was and command.was != (kv.get(SITE_KEY) or ABSENT):
-        raise Retryable("what this site is to the other one has changed meanwhile")
+        raise Retryable("this site's replication state has changed concurrently")
     was = follows(kv)
     kv.put(SITE_KEY, records.encode(command.record))
     if follows(kv) != was:
@@ -134,12 +134,12 @@ def set_site(kv: Writer, command: SetSite) -> int:
 
 
 def shared(kv: Reader) -> tuple[tuple[bytes, bytes], ...]:
-    """Give the records that both sites have."""
+    """Return the root records that are replicated between sites."""
     return tuple(pair for prefix in SHARED for pair in kv.scan(prefix, prefix_end(prefix)))
 
 
 def mirror(kv: Writer, command: Mirror) -> int:
-    """Apply `Mirror`."""
+    """Replace the replicated root records with the primary's."""
     new = {key: value for key, value in command.records if key.startswith(SHARED)}
     for key, _ in shared(kv):
         if key not in new:

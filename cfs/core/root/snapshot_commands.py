@@ -1,4 +1,4 @@
-"""What may be proposed to the root group about snapshots; see `snapshots` and `commands`."""
+"""Root group commands for snapshots and the trash; `snapshots` applies them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cfs.core.levels import SITE_CONTROLS
 
 
 class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
-    """Give a snapshot its epoch. Value: that. Refused while another has the name."""
+    """Start a snapshot and return its epoch. Refused if the name is in use."""
 
     name: str
     scope: int
@@ -20,7 +20,7 @@ class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
 
 
 class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_snapshot"):
-    """Give a local snapshot its epoch; the other commands recognize it by that."""
+    """Start a local snapshot; other commands recognise it as local by its epoch."""
 
     LEVEL: ClassVar[int] = SITE_CONTROLS
 
@@ -28,26 +28,26 @@ class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_sn
 class SettleSnapshot(
     msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="settle_snapshot"
 ):
-    """Every shard has marked the snapshot (`ready`), or it is given up."""
+    """Complete a snapshot that every shard has taken (`ready`), or abandon it."""
 
     epoch: int
     ready: bool
 
 
 class DeleteSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unshot"):
-    """Take a snapshot from sight."""
+    """Hide a snapshot and start deleting it."""
 
     epoch: int
 
 
 class ForgetSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget"):
-    """Every shard has dropped the snapshot."""
+    """Delete the record of a snapshot that every shard has dropped."""
 
     epoch: int
 
 
 class SetSchedule(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="schedule"):
-    """Set which snapshots are taken of a directory by themselves; `keep` empty: none."""
+    """Set a directory's snapshot schedule; an empty `keep` removes it."""
 
     scope: int
     path: str
@@ -61,7 +61,7 @@ class SetLocalSchedule(SetSchedule, frozen=True, kw_only=True, tag="local_schedu
 
 
 class KeepTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trash"):
-    """Say how long what is removed stays, seconds; `told`: every shard knows already."""
+    """Set the trash retention in seconds; `told` means that every shard has received it."""
 
     keep_s: int
     told: bool = False

@@ -1,4 +1,4 @@
-"""Snapshots as the root group knows them, the schedules that take them, the trash's retention.
+"""The root group's records of snapshots, snapshot schedules and trash retention.
 
     TAKING ──> READY ──> DELETING ──> forgotten
        └─────────────────────┘         a taking that failed, or whose leader is gone
@@ -35,10 +35,10 @@ from cfs.core.root.records import (
 )
 
 SNAPSHOTS_MAX = 1000
-"""Below what a shard takes: those being deleted are still there."""
+"""The most snapshots; below a shard's limit, which includes those being deleted."""
 SCHEDULES_MAX = 256
 SLOTS = 4096
-"""Epochs of snapshots that are there together differ modulo this: see `cfs.fs.client.numbers`."""
+"""The epochs of coexisting snapshots differ modulo this; see `cfs.fs.client.numbers`."""
 TRASH_S_MAX = 3650 * 86_400
 NAME_MAX = 128
 PERIODS_S = {"minutely": 60, "hourly": 3600, "daily": 86_400, "weekly": 7 * 86_400}
@@ -56,52 +56,52 @@ records.add_kind(LocalCounter)
 
 
 def read_snapshots(kv: Reader, *, local: bool = False) -> list[SnapshotRecord]:
-    """Give every snapshot that is not forgotten, oldest first."""
+    """Return the snapshot records in all phases, oldest first."""
     return records.get_all(kv, SnapshotRecord, _snapshot_prefix(local=local))
 
 
 def read_schedules(kv: Reader, *, local: bool = False) -> list[ScheduleRecord]:
-    """Give every schedule."""
+    """Return all snapshot schedules."""
     return records.get_all(kv, ScheduleRecord, _schedule_prefix(local=local))
 
 
 def ready(kv: Reader, *, local: bool = False) -> tuple[Snapshot, ...]:
-    """Give the snapshots that can be looked at, oldest first."""
-    known = read_snapshots(kv, local=local)
-    return tuple(r.snapshot for r in known if r.phase == SnapshotPhase.READY)
+    """Return the readable snapshots, oldest first."""
+    existing = read_snapshots(kv, local=local)
+    return tuple(r.snapshot for r in existing if r.phase == SnapshotPhase.READY)
 
 
 def visible(kv: Reader) -> tuple[Snapshot, ...]:
-    """Give the snapshots of both kinds as users see them, ordered by epoch.
+    """Return the replicated and local snapshots as users see them, ordered by epoch.
 
     The other site may have given a replicated snapshot the name of a local one. The local snapshot
     keeps its name, and the replicated one is shown with `@` and its epoch appended.
     """
     replicated, local = ready(kv), ready(kv, local=True)
-    reserved = {one.name for one in local}
-    taken = reserved | {one.name for one in replicated}
+    reserved = {snapshot.name for snapshot in local}
+    taken = reserved | {snapshot.name for snapshot in replicated}
     shown: list[Snapshot] = []
-    for one in replicated:
-        name = one.name
-        while one.name in reserved and name in taken:
-            name += f"@{one.epoch}"
-        shown.append(msgspec.structs.replace(one, name=name))
+    for snapshot in replicated:
+        name = snapshot.name
+        while snapshot.name in reserved and name in taken:
+            name += f"@{snapshot.epoch}"
+        shown.append(msgspec.structs.replace(snapshot, name=name))
     return (*shown, *local)
 
 
 def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
-    """Give a snapshot its epoch."""
+    """Record a new snapshot and return its epoch."""
     check_name(command.name)
     local = isinstance(command, commands.BeginLocalSnapshot)
-    known = read_snapshots(kv, local=local)
-    if len(known) >= SNAPSHOTS_MAX:
-        raise Refused(f"there are {len(known)} snapshots, the most there can be: delete some")
-    if any(r.snapshot.name == command.name and r.phase != SnapshotPhase.DELETING for r in known):
+    existing = read_snapshots(kv, local=local)
+    if len(existing) >= SNAPSHOTS_MAX:
+        raise Refused(f"the limit of {len(existing)} snapshots is reached: delete some")
+    if any(r.snapshot.name == command.name and r.phase != SnapshotPhase.DELETING for r in existing):
         raise Refused(f"there is a snapshot {command.name!r} already: choose another name")
     key = records.LOCAL_COUNTER_KEY if local else records.COUNTERS_KEY
     counters = (get(kv, LocalCounter, key) or LocalCounter()) if local else get_counters(kv)
     epoch = counters.next_snapshot
-    used = {0} | {r.snapshot.epoch % SLOTS for r in known}
+    used = {0} | {r.snapshot.epoch % SLOTS for r in existing}
     while epoch % SLOTS in used:
         epoch += 1
     kv.put(key, encode(msgspec.structs.replace(counters, next_snapshot=epoch + 1)))
@@ -118,7 +118,7 @@ def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
 
 
 def settle(kv: Writer, command: commands.SettleSnapshot) -> int:
-    """Let a taken snapshot be looked at, or give it up."""
+    """Mark a snapshot as readable, or abandon it."""
     record = _require(kv, command.epoch)
     phase = SnapshotPhase.READY if command.ready else SnapshotPhase.DELETING
     if record.phase == phase:
@@ -130,10 +130,10 @@ def settle(kv: Writer, command: commands.SettleSnapshot) -> int:
 
 
 def delete(kv: Writer, command: commands.DeleteSnapshot) -> int:
-    """Take a snapshot from sight; shards are told later."""
+    """Hide a snapshot; shards drop it later."""
     record = _require(kv, command.epoch)
     if record.phase == SnapshotPhase.TAKING:
-        raise Refused(f"the snapshot {record.snapshot.name!r} is just being taken; try again")
+        raise Refused(f"the snapshot {record.snapshot.name!r} is still being taken; try again")
     _put(kv, msgspec.structs.replace(record, phase=SnapshotPhase.DELETING))
     return command.epoch
 
@@ -150,7 +150,7 @@ def forget(kv: Writer, command: commands.ForgetSnapshot) -> int:
 
 
 def schedule(kv: Writer, command: commands.SetSchedule) -> int:
-    """Set the schedule of a directory; one that keeps nothing is forgotten."""
+    """Set a directory's snapshot schedule; one that keeps nothing is removed."""
     if any(p not in PERIODS_S or not 0 < n <= SNAPSHOTS_MAX for p, n in command.keep.items()):
         raise Malformed(f"a schedule keeps 1 to {SNAPSHOTS_MAX} of {', '.join(PERIODS_S)}")
     local = isinstance(command, commands.SetLocalSchedule)
@@ -159,68 +159,73 @@ def schedule(kv: Writer, command: commands.SetSchedule) -> int:
         kv.delete(key)
         return 0
     if kv.get(key) is None and len(read_schedules(kv, local=local)) >= SCHEDULES_MAX:
-        raise Refused(f"there are {SCHEDULES_MAX} schedules, the most there can be")
+        raise Refused(f"the limit of {SCHEDULES_MAX} snapshot schedules is reached: remove some")
     record = ScheduleRecord(scope=command.scope, path=command.path, keep=command.keep)
     kv.put(key, encode(record))
     return len(command.keep)
 
 
 def keep_trash(kv: Writer, command: commands.KeepTrash) -> int:
-    """Set how long what is removed stays, or note that every shard knows it."""
+    """Set the trash retention time, or record that every shard has received it."""
     if not 0 <= command.keep_s <= TRASH_S_MAX:
-        raise Malformed(f"the trash keeps what is removed up to {TRASH_S_MAX // 86_400} days")
+        raise Malformed(f"the trash can keep deleted files for up to {TRASH_S_MAX // 86_400} days")
     if command.told and trash(kv).keep_s != command.keep_s:
-        raise Refused("that changed meanwhile")
+        raise Refused("the trash retention time has changed concurrently")
     record = TrashRecord(keep_s=command.keep_s, told=command.told)
     kv.put(records.TRASH_KEY, encode(record))
     return command.keep_s
 
 
 def trash(kv: Reader) -> TrashRecord:
-    """Give how long what is removed stays."""
+    """Return the trash retention setting."""
     return get(kv, TrashRecord, records.TRASH_KEY) or TrashRecord()
 
 
 def due(kv: Reader, now_ms: int, *, local: bool = False) -> list[tuple[ScheduleRecord, str]]:
     """List the schedules, each with a period, that have no snapshot of the present period."""
-    known = read_snapshots(kv, local=local)
-    found: list[tuple[ScheduleRecord, str]] = []
-    for one in read_schedules(kv, local=local):
-        for period in one.keep:
+    existing = read_snapshots(kv, local=local)
+    selected: list[tuple[ScheduleRecord, str]] = []
+    for plan in read_schedules(kv, local=local):
+        for period in plan.keep:
             length_ms = PERIODS_S[period] * 1000
             begun_ms = now_ms // length_ms * length_ms
-            if not any(r.snapshot.created_ms >= begun_ms for r in _of(known, one, period)):
-                found.append((one, period))
-    return found
+            if not any(r.snapshot.created_ms >= begun_ms for r in _of(existing, plan, period)):
+                selected.append((plan, period))
+    return selected
 
 
 def expired(kv: Reader, *, local: bool = False) -> list[Snapshot]:
     """List the snapshots that their schedules do not keep any more, oldest first."""
-    known = read_snapshots(kv, local=local)
-    found: list[Snapshot] = []
-    for one in read_schedules(kv, local=local):
-        for period, count in one.keep.items():
-            mine = [r.snapshot for r in _of(known, one, period)]
-            found += mine[: max(0, len(mine) - count)]
-    return found
+    existing = read_snapshots(kv, local=local)
+    selected: list[Snapshot] = []
+    for plan in read_schedules(kv, local=local):
+        for period, count in plan.keep.items():
+            mine = [r.snapshot for r in _of(existing, plan, period)]
+            selected += mine[: max(0, len(mine) - count)]
+    return selected
 
 
 def tag(period: str, scope: int) -> str:
-    """Name a schedule's period in a snapshot."""
+    """Return the tag that links a snapshot to its schedule and period."""
     return f"{period}/{scope}"
 
 
 def check_name(name: str) -> None:
-    """Raise Malformed for what cannot name a snapshot: it becomes a directory's name."""
+    """Raise Malformed for an invalid snapshot name; it must be usable as a directory name."""
     if not 0 < len(name.encode()) <= NAME_MAX:
-        raise Malformed(f"a snapshot's name has 1 to {NAME_MAX} bytes")
+        raise Malformed(f"a snapshot name must have 1 to {NAME_MAX} bytes")
     if "/" in name or name.startswith(".") or not name.isprintable():
-        raise Malformed(f"{name!r} cannot name a snapshot: no slash, no dot in front, printable")
+        raise Malformed(
+            f"{name!r} is not a valid snapshot name: use printable characters, no slash and "
+            "no leading dot"
+        )
 
 
-def _of(known: Iterable[SnapshotRecord], one: ScheduleRecord, period: str) -> list[SnapshotRecord]:
-    wanted = tag(period, one.scope)
-    return [r for r in known if r.phase == SnapshotPhase.READY and r.snapshot.schedule == wanted]
+def _of(
+    existing: Iterable[SnapshotRecord], plan: ScheduleRecord, period: str
+) -> list[SnapshotRecord]:
+    wanted = tag(period, plan.scope)
+    return [r for r in existing if r.phase == SnapshotPhase.READY and r.snapshot.schedule == wanted]
 
 
 def _require(kv: Reader, epoch: int) -> SnapshotRecord:

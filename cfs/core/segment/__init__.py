@@ -1,4 +1,4 @@
-"""Segments: what is sent as one, and how a fragment of it lies on a disk.
+"""The formats of segments and of their fragments on disk.
 
 container  chunks in a segment, self-describing
 record     a fragment in a volume log

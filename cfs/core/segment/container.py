@@ -1,4 +1,4 @@
-"""The segment container: what is erasure coded, and readable without any other index.
+"""The segment container: the self-describing unit of erasure coding.
 
     offset      size    field (numbers big endian)
     0           4       magic "CFSG"
@@ -9,12 +9,12 @@
     16          52 * c  table, one row a chunk, in the order of the blobs:
                           32 chunk id, 4 at, 4 stored, 4 raw, 4 key version, 4 CRC-32C of the blob
     16 + 52c    4       CRC-32C of everything before
-    20 + 52c            sealed blobs, adjacent, to the end
+    20 + 52c            encrypted chunks, adjacent, to the end
 
 `at` counts from the start of the segment, as extents do. The first `16 + 52c + 4` bytes alone name
 every chunk, so compaction and recovery read no further than they must. Every later version keeps
-these bytes, so that it is told from a damaged one; what it has to say more follows behind. The
-checksums are for those who hold no key (packers, compaction); readers verify the seal.
+these bytes, so that it can be distinguished from damage, and appends its additions. The
+checksums serve packing and compaction, which have no key; readers verify the AES-GCM tag.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from cfs.core.formats import Format
 from cfs.core.ids import CHUNK_ID_BYTES, ChunkId
 
 _FORMAT = Format(
-    "a segment's table", "its chunks are read; it is neither compacted nor written in another form"
+    "a segment's table", "its chunks stay readable, but it is neither compacted nor re-encoded"
 )
 SEGMENT_BYTES_MAX = 4 << 20
 CHUNK_COUNT_MAX = 4096
-"""Bounds the table to 208 KiB."""
+"""The most chunks in a segment, which limits its table to 208 KiB."""
 
 MAGIC = b"CFSG"
 VERSION = _FORMAT.version
@@ -44,13 +44,13 @@ _ROW = struct.Struct(f">{CHUNK_ID_BYTES}sIIIII")
 _CRC = struct.Struct(">I")
 _VERSION_AT = len(MAGIC)
 PREFIX_BYTES = _HEADER.size
-"""What `table_length` needs."""
+"""The number of leading segment bytes that `table_length` needs."""
 ROW_BYTES = _ROW.size
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """Where one chunk is in its segment."""
+    """The location and checksum of one chunk in its segment."""
 
     chunk_id: ChunkId
     at: int
@@ -61,12 +61,12 @@ class Row:
 
 
 def built_length(chunk_count: int, blob_bytes: int) -> int:
-    """Give the length of a segment of so many chunks whose blobs have so many bytes together."""
+    """Return the length of a segment with this chunk count and total chunk size."""
     return _HEADER.size + chunk_count * _ROW.size + _CRC.size + blob_bytes
 
 
 def build(chunks: Sequence[Sealed]) -> tuple[bytes, list[Row]]:
-    """Give the segment and its table. The caller keeps within the two bounds."""
+    """Build a segment and its table. The caller enforces the chunk count and size limits."""
     assert 0 < len(chunks) <= CHUNK_COUNT_MAX
     at = built_length(len(chunks), 0)
     rows = []
@@ -84,7 +84,7 @@ def build(chunks: Sequence[Sealed]) -> tuple[bytes, list[Row]]:
 
 
 def table_length(prefix: bytes | memoryview) -> int:
-    """Tell from the first `PREFIX_BYTES` how many bytes `parse_table` needs. Raises Corrupt."""
+    """Return the length of a segment's header and table from its prefix. Raises Corrupt."""
     count, _ = _parse_header(prefix)
     return built_length(count, 0)
 
@@ -94,7 +94,7 @@ def parse_table(head: bytes | memoryview) -> list[Row]:
     count, length = _parse_header(head)
     end = built_length(count, 0)
     if len(head) < end:
-        raise Corrupt(f"segment: a table of {end} bytes is cut at {len(head)}")
+        raise Corrupt(f"segment: the table of {end} bytes is truncated at {len(head)}")
     view = memoryview(head)
     (checksum,) = _CRC.unpack_from(view, end - _CRC.size)
     if checksum != crc32c.crc32c(view[: end - _CRC.size]):
@@ -113,12 +113,12 @@ def parse_table(head: bytes | memoryview) -> list[Row]:
 
 
 def extract(segment: bytes | memoryview, row: Row) -> Sealed:
-    """Cut one sealed chunk out of a whole segment, checked. Raises Corrupt."""
+    """Extract and verify one encrypted chunk from a complete segment. Raises Corrupt."""
     return sealed_of(row, memoryview(segment)[row.at : row.at + row.stored])
 
 
 def sealed_of(row: Row, blob: bytes | memoryview) -> Sealed:
-    """Make a sealed chunk of its row and its bytes, checked against the row. Raises Corrupt."""
+    """Build an encrypted chunk from its table row and bytes, checking both. Raises Corrupt."""
     if len(blob) != row.stored or crc32c.crc32c(blob) != row.checksum:
         raise Corrupt(
             f"chunk {row.chunk_id.hex()[:16]}: its checksum in the segment does not match"
@@ -128,10 +128,10 @@ def sealed_of(row: Row, blob: bytes | memoryview) -> Sealed:
 
 def _parse_header(prefix: bytes | memoryview) -> tuple[int, int]:
     if len(prefix) < _HEADER.size:
-        raise Corrupt(f"segment: {len(prefix)} bytes are no header")
+        raise Corrupt(f"segment: {len(prefix)} bytes are too few for a header")
     magic, _version, count, length = _HEADER.unpack_from(prefix)
     if magic != MAGIC:
-        raise Corrupt(f"segment: it begins with {magic!r}")
+        raise Corrupt(f"segment: bad magic number {magic!r}")
     if not 0 < count <= CHUNK_COUNT_MAX or not built_length(count, 0) <= length:
         raise Corrupt(f"segment: {count} chunks in {length} bytes")
     if length > SEGMENT_BYTES_MAX:

@@ -1,4 +1,4 @@
-"""The record of a volume log: one fragment, or one list of deletions, that describes itself.
+"""The self-describing record of a volume log: one fragment or a list of deletions.
 
 A record starts at a multiple of `ALIGNMENT` in its file. Big endian:
 
@@ -12,7 +12,7 @@ A record starts at a multiple of `ALIGNMENT` in its file. Big endian:
     26      2     parity fragments
     28      4     segment length
     32      8     plain bytes of the segment
-    40      8     sealed bytes of the segment
+    40      8     encrypted bytes of the segment
     48      8     write time, nanoseconds since the epoch
     56      4     payload length
     60      4     crc32c over the place, bytes 0..59, then the block checksums
@@ -24,25 +24,25 @@ or that hides inside another record's payload, is no record. A partial read veri
 blocks it touches.
 
 Every later version keeps bytes 0 to 4, those from 56 on, and what the checksum covers: so a later
-record, and one of a later kind, is told from a damaged one. What it has to say more goes into the
+record, and one of a later kind, can be distinguished from damage. New information goes into the
 payload, and the disk's index names the version before (`cfs.fs.store.index`).
 
-The payload of a tombstone is a list of the records that died, 30 bytes each:
+The payload of a tombstone is a list of deleted records, 30 bytes each:
 
     0       16    segment id
     16      2     fragment index
     18      4     volume number
     22      8     offset
 
-It names positions, so a fragment that is stored here again after its deletion is not meant. The
-header of a tombstone or a pad has zeroes where it has nothing to say. A pad is skipped.
+It names positions, so a fragment that is stored here again after its deletion is unaffected. The
+header of a tombstone or a pad has zeroes in its unused fields. A pad is skipped.
 
 Alignment. The file system frees whole 4 KiB blocks; a record that owns all its blocks gives all of
-them back when it dies, whatever its neighbours do, and no neighbour need be known. The price is
+them back when it is deleted, independently of the adjacent records. The price is
 half a block a record on average: 0.8 % at 256 KiB, 0.1 % at 2 MiB, at worst 1.5 % (256 KiB exactly:
 the header opens a 65th block); at 16 KiB it is 12 %. Packing small records tighter would spare
 that while they live and strand up to two blocks for each that dies between living ones, or need a
-reverse index of neighbours. Small records are few (synced singles, tombstones share one record a
+reverse index by position. Small records are few (synced singles, tombstones share one record a
 call) and are compacted into full segments by their owner, so 4 KiB for all it is.
 """
 
@@ -59,7 +59,8 @@ from cfs.core.formats import Format
 from cfs.core.ids import SEGMENT_ID_BYTES, SegmentId
 
 _FORMAT = Format(
-    "a fragment's record", "the disk stays as it is, out of use; the node's others serve"
+    "a fragment's record",
+    "the disk is left unchanged and unused; the node's other disks keep serving",
 )
 ALIGNMENT = 4096
 BLOCK_BYTES = 1 << 16
@@ -67,7 +68,7 @@ BLOCK_BYTES = 1 << 16
 HEADER_BYTES = 64
 """Fixed part of the header."""
 HEADER_BYTES_MAX = ALIGNMENT
-"""One aligned read has the whole header."""
+"""The largest record header, so that one aligned read covers it."""
 PAYLOAD_BYTES_MAX = 32 << 20
 """32 MiB: 512 block checksums, a header of 2,112 bytes. Segments are up to 4 MiB."""
 RECORD_VERSION = _FORMAT.version
@@ -82,7 +83,7 @@ assert _header.size + _crc.size == HEADER_BYTES
 
 
 class RecordKind(enum.IntEnum):
-    """What a record is."""
+    """The type of a volume log record."""
 
     FRAGMENT = 1
     TOMBSTONE = 2
@@ -93,7 +94,7 @@ _KINDS = {int(kind): kind for kind in RecordKind}
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """A header, decoded; the payload is apart."""
+    """A decoded record header, without the payload."""
 
     kind: RecordKind
     segment: SegmentId = SegmentId(bytes(SEGMENT_ID_BYTES))
@@ -106,7 +107,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     written_ns: int = 0
     payload_length: int = 0
     block_crcs: bytes = b""
-    """4 bytes for each block."""
+    """The packed CRC-32C of each payload block."""
 
     @property
     def payload_start(self) -> int:
@@ -125,7 +126,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """Names a record that died."""
+    """Identifies a deleted fragment record."""
 
     segment: SegmentId
     index: int
@@ -139,17 +140,17 @@ def aligned(length: int) -> int:
 
 
 def record_length(payload_length: int) -> int:
-    """Give the bytes of header and payload for a payload of that length."""
+    """Return the length of a record, header included, for a given payload length."""
     return HEADER_BYTES + 4 * -(-payload_length // BLOCK_BYTES) + payload_length
 
 
 def place_of(disk_id: bytes, volume: int, offset: int) -> bytes:
-    """Give the place bytes that a header's checksum covers."""
+    """Encode a record's location, which the header checksum covers."""
     return _place.pack(disk_id, volume, offset)
 
 
 def checksum_blocks(payload: bytes | bytearray | memoryview) -> bytes:
-    """Give the checksums of a payload's blocks, packed."""
+    """Return the packed checksums of a payload's blocks."""
     length = len(payload)
     if length <= BLOCK_BYTES:
         return _crc.pack(_crc32c(payload)) if length else b""
@@ -159,13 +160,13 @@ def checksum_blocks(payload: bytes | bytearray | memoryview) -> bytes:
 
 
 def blocks_match(crcs: bytes, first: int, data: bytes | bytearray | memoryview) -> bool:
-    """Tell whether `data`, whole blocks from block `first` on, matches the payload's checksums."""
+    """Return whether whole payload blocks, starting at block `first`, match their CRCs."""
     wanted = crcs[4 * first : 4 * first + 4 * -(-len(data) // BLOCK_BYTES)]
     return checksum_blocks(data) == wanted
 
 
 def encode_header(record: Record, place: bytes) -> bytes:
-    """Give the header's bytes, block checksums included."""
+    """Encode a record header, including its block checksums."""
     assert len(record.block_crcs) == 4 * -(-record.payload_length // BLOCK_BYTES)
     assert record.payload_length <= PAYLOAD_BYTES_MAX
     fixed = _header.pack(
@@ -187,9 +188,9 @@ def encode_header(record: Record, place: bytes) -> bytes:
 
 
 def decode_header(buffer: bytes | memoryview, place: bytes) -> Record | None:
-    """Read a header; None when these bytes at this place are none. Says nothing of the payload.
+    """Decode a record header, or return None if there is no valid one at this location.
 
-    Raises Newer for a whole one of a later version or kind.
+    The payload is not verified. Raises Newer for an intact header of a newer version or kind.
     """
     if len(buffer) < HEADER_BYTES or buffer[:4] != RECORD_MAGIC:
         return None
@@ -222,7 +223,7 @@ def decode_header(buffer: bytes | memoryview, place: bytes) -> Record | None:
 
 
 def encode_tombstones(dead: Iterable[Tombstone]) -> bytes:
-    """Give the payload of a tombstone record."""
+    """Encode the payload of a tombstone record."""
     return b"".join(_tombstone.pack(d.segment, d.index, d.volume, d.offset) for d in dead)
 
 
@@ -233,7 +234,7 @@ def decode_tombstones(payload: bytes) -> Iterator[Tombstone]:
 
 
 def _crc32c(data: bytes | bytearray | memoryview, value: int = 0) -> int:
-    # Never gives the GIL away: a block takes 4 us at 17 GB/s, getting the GIL back up to 5 ms.
+    # Keep the GIL: a block takes 4 us at 17 GB/s, but reacquiring the GIL takes up to 5 ms.
     return _crc32c_native(data, value, 0)
 
 
