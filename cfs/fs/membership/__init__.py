@@ -1,12 +1,12 @@
-"""What every process has of the root group.
+"""Cluster membership of a process: its identity, cluster map and calls to the root leader.
 
-directory    what a node keeps on disk of its own identity, and how
-view         the newest cluster map this process knows
-leader       calls to the root leader, wherever it is
-heartbeat    tells the root leader twice a second how this node is
-by_address   asks the root leader without knowing the cluster map
-join         enrols with a token
-renewal      keeps this process's certificate in force
-reach        finds out which other nodes a node cannot reach
-member_transport  lets members in that were away, renews before the first connection
+directory         the identity and state that a node keeps on disk
+view              the newest cluster map that this process has seen
+leader            calls to the current root leader
+heartbeat         reports this node's state to the root leader twice a second
+by_address        calls the root leader without a cluster map
+join              enrols a machine with a token
+renewal           renews this process's certificate
+reach             probes whether other nodes are reachable
+member_transport  handles expired certificates, both this process's and its peers'
 """

@@ -1,8 +1,8 @@
-"""Asks the root leader by addresses, as one who has no connections yet: to join, or to come back.
+"""Calls the root leader by address, for a process that is joining or rejoining the cluster.
 
-Every address is tried in turn until one gives the map, which names the leader. A node whose own
-certificate is not renewed yet is asked again; one that does not have us, or whose clock is another,
-is passed over, and when all are like that it is the answer.
+The addresses are tried in turn until one returns the cluster map, which names the leader. A node
+whose own certificate is not renewed yet is retried. A node that rejects our certificate, or whose
+clock disagrees with ours, is skipped; if all nodes do so, that refusal is raised.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ async def ask_by_address(
     request: Any,
     *,
     timeout_s: float,
-    needless: Callable[[root.GetMapReply], bool] = lambda _asked: False,
+    needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
 ) -> Any:
-    """Find the root leader and ask it; give its reply, or None when the map's made it `needless`.
+    """Find the root leader, call it and return its reply.
 
-    Raises what the leader raises, and DeadlineExceeded when none was reached in time.
+    Returns None if `needless` decides from the map reply that the call is unnecessary. Raises the
+    leader's error, or DeadlineExceeded if no leader was reached in time.
     """
     search = _Search(transport, addresses)
     failure: CfsError = Unavailable("no address of a metadata node is known")
@@ -66,7 +67,7 @@ async def ask_by_address(
 async def ask_any_address(
     transport: Transport, addresses: Sequence[tuple[str, int]], method: str, request: Any
 ) -> Any:
-    """Ask every node in turn until one has an answer. Raises the last one's error."""
+    """Call each address in turn and return the first reply. Raises the last error."""
     search = _Search(transport, addresses)
     failure: CfsError = Unavailable("no address of a metadata node is known")
     for address in search.choice:
@@ -78,7 +79,7 @@ async def ask_any_address(
 
 
 class _Search:
-    """The addresses known, and whose turn it is."""
+    """The state of a leader search: the known addresses and the next one to try."""
 
     def __init__(self, transport: Transport, addresses: Sequence[tuple[str, int]]) -> None:
         self._pool = Pool(
@@ -87,35 +88,35 @@ class _Search:
             epoch=lambda: 0,
             on_epoch=lambda _epoch: None,
         )
-        self._known: dict[int, tuple[str, int]] = {}
-        self._turn = self._refusals = 0
+        self._addresses: dict[int, tuple[str, int]] = {}
+        self._next_index = self._refusals = 0
         self.choice = list(addresses)
         self.hint: int | None = None
-        """Who leads, as a node said."""
+        """The leader's node id, according to the last NotLeader error."""
 
     async def leader(self, needless: Callable[[root.GetMapReply], bool]) -> tuple[str, int] | None:
-        """Ask for the map; give the leader's address, as far as that node knows."""
-        address = self._known.get(self.hint or 0)
+        """Fetch the map from one node and return the leader's address according to it."""
+        address = self._addresses.get(self.hint or 0)
         if address is None:
-            address = self.choice[self._turn % len(self.choice)]
-            self._turn += 1
-        asked = await self.call(address, "root.map", root.GetMap())
-        if needless(asked):
+            address = self.choice[self._next_index % len(self.choice)]
+            self._next_index += 1
+        reply = await self.call(address, "root.map", root.GetMap())
+        if needless(reply):
             return None
-        if asked.map is not None:
-            metas = [n for n in asked.map.nodes if n.role == Role.META]
-            self._known = {n.node_id: (n.host, n.port) for n in metas}
-            self.choice += [a for a in self._known.values() if a not in self.choice]
-        return self._known.get(asked.root_leader or 0, address)
+        if reply.map is not None:
+            metas = [n for n in reply.map.nodes if n.role == Role.META]
+            self._addresses = {n.node_id: (n.host, n.port) for n in metas}
+            self.choice += [a for a in self._addresses.values() if a not in self.choice]
+        return self._addresses.get(reply.root_leader or 0, address)
 
     async def call(self, address: tuple[str, int], method: str, request: Any) -> Any:
-        """Call one node, on a connection of its own."""
+        """Call one node over a dedicated connection."""
         reply, _ = await self._pool.call_address(*address, method, request, timeout_s=ATTEMPT_S)
         return reply
 
     def is_final(self, error: Refused) -> bool:
-        """Tell whether no other node would answer otherwise."""
+        """Return whether a refusal is final, so that trying other nodes is pointless."""
         reason = error.detail.get("reason")
         self._refusals += reason in ("alert", "clock", "impostor", "token")
-        passing = reason in ("alert", "clock", "lapsed", "impostor", "token")
-        return not passing or self._refusals >= len(self.choice)
+        node_specific = reason in ("alert", "clock", "lapsed", "impostor", "token")
+        return not node_specific or self._refusals >= len(self.choice)

@@ -1,24 +1,25 @@
-"""A node's own directory: who it is and what it last knew. One process owns it at a time.
+"""A node's state directory: identity, keys and last cluster map, owned by one process.
 
-    identity/identity.pem     private key and certificate in force, 0600 (`cfs.net.identity`)
-    identity/ca.pem           certificates of the authorities that are trusted
-    identity/pending.pem      private key of an enrolment that was begun and not finished
-    identity/member           the cluster's level, as last known (one byte), and msgpack of
-                              Membership: ids, name, role, address; beyond level 1 its array ends
-                              with the CRC-32C of all before, as five bytes
-    map                       the last cluster map known; one version byte, msgpack; a later
-                              version ends with the CRC-32C of all before
-    master.key                meta nodes: 32 bytes that wrap the root group's secrets, 0600
-    master.next               the same while another takes its place: see `master`
-    session.key               once another did: 32 bytes that session numbers are made with, 0600
-    genesis                   first meta node, until its cluster is made: the command that makes it
-    wal/ state/               meta nodes: write-ahead log and applied state (`cfs.fs.meta`)
-    disks                     storage nodes: the directories of its disks, one a line
+    identity/identity.pem     current private key and certificate, 0600 (`cfs.net.identity`)
+    identity/ca.pem           certificates of the trusted CAs
+    identity/pending.pem      private key of an unfinished enrolment
+    identity/member           the cluster's last known feature level (one byte), then msgpack of
+                              Membership: ids, name, role, address; above level 1 the array ends
+                              with the CRC-32C of all preceding bytes, encoded in five bytes
+    map                       the last known cluster map: one version byte, then msgpack; later
+                              versions end with the CRC-32C of all preceding bytes
+    master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
+    master.next               the new master key during a rotation; see `cfs.fs.root.keys.master`
+    session.key               after a rotation: 32 bytes from which session numbers derive, 0600
+    genesis                   first metadata node: the command that creates the cluster, until it is
+                              applied
+    wal/ state/               metadata nodes: write-ahead log and applied state (`cfs.fs.meta`)
+    disks                     storage nodes: the directories of the disks, one per line
 
-Every file is replaced as a whole: temporary, fsync, rename, fsync of the directory. `member` is
-written last, so a directory that has it is complete. Older software takes its first byte for a
-version: it refuses a directory whose cluster has risen beyond it by name, whatever else lies there.
-The checksums tell that from damage.
+Every file is replaced atomically: temporary file, fsync, rename, fsync of the directory. `member`
+is written last, so a directory that contains it is complete. Older software reads its first byte as
+a version, and so explicitly refuses the directory of a cluster whose feature level is too high,
+whatever else the directory contains. The checksums distinguish that case from corruption.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Who this process is in its cluster."""
+    """The id, name, role and address of this process in its cluster."""
 
     node_id: int
-    """0 for clients, gateways and administrators."""
+    """The node id; 0 for clients, gateways and administrators."""
     name: str
     role: str
     cluster_id: bytes
@@ -53,14 +54,14 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     port: int = 0
     domain: str = ""
     authority: int = 0
-    """`ClusterMap.authority` when its certificate was issued."""
+    """The CA version (`ClusterMap.authority`) at which the certificate was issued."""
 
 
 _MEMBER_DECODER = msgspec.msgpack.Decoder(Membership)
 
 
 class NodeDirectory:
-    """The files above, in one directory. Every method blocks on the disk."""
+    """Reads and writes a node's state directory. Every method blocks on disk I/O."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -69,16 +70,16 @@ class NodeDirectory:
     # --- identity
 
     def exists(self) -> bool:
-        """Tell whether a node's identity is complete here."""
+        """Return whether the directory contains a complete identity."""
         return (self.identity_path / "member").exists()
 
     def require_empty(self) -> None:
-        """Raise Refused when a node lives here already."""
+        """Raise Refused if the directory already belongs to a node."""
         if self.exists():
             raise Refused(f"{self.path} holds a node already: choose an empty directory")
 
     def membership(self) -> Membership:
-        """Read who this node is. Raises NotFound, Corrupt, Newer."""
+        """Read this node's membership record. Raises NotFound, Corrupt, Newer."""
         data = _read(self.identity_path / "member")
         if data is None:
             raise NotFound(
@@ -89,32 +90,33 @@ class NodeDirectory:
             return _MEMBER_DECODER.decode(data[1:])
         except UNREADABLE as error:
             raise Corrupt(
-                f"{self.path}/identity/member cannot be read ({error}); restore it, or join anew"
+                f"{self.path}/identity/member cannot be read ({error}); restore it, or "
+                "join the cluster again"
             ) from error
 
     def identity(self) -> Identity:
-        """Read key, certificate and trust. Raises NotFound, Refused."""
+        """Read the private key, certificate and CA bundle. Raises NotFound, Refused."""
         return Identity.load(self.identity_path)
 
     def write_identity(self, membership: Membership, identity: Identity) -> None:
-        """Make an identity complete and durable; `member` goes last."""
+        """Write an identity durably, with the `member` file last."""
         _make_directory(self.path)
         identity.save(self.identity_path)
-        known = _level_of(_read(self.identity_path / "member") or b"")
-        self._write_member(known, msgspec.msgpack.encode(membership))
+        level = _level_of(_read(self.identity_path / "member") or b"")
+        self._write_member(level, msgspec.msgpack.encode(membership))
         (self.identity_path / "pending.pem").unlink(missing_ok=True)
 
     def pending_key(self) -> bytes | None:
-        """Give the key of an enrolment that was begun: a used token works again only with it."""
+        """Return the key of an unfinished enrolment; a used token accepts only this key."""
         return _read(self.identity_path / "pending.pem")
 
     def write_pending_key(self, key: bytes) -> None:
-        """Keep the key before the token is used."""
+        """Store the enrolment key. Call this before using the token."""
         _make_directory(self.path)
         _make_directory(self.identity_path)
         write_whole(self.identity_path / "pending.pem", key, mode=0o600)
 
-    # --- what else a node keeps
+    # --- other node state
 
     def load_map(self) -> ClusterMap | None:
         """Read the last known map; None when there is none. Raises Corrupt, Newer."""
@@ -128,11 +130,13 @@ class NodeDirectory:
         except UNREADABLE as error:
             raise Corrupt(f"{self.path}/map cannot be read: {error}; remove it") from error
 
-    def save_map(self, known: ClusterMap) -> None:
-        """Replace the last known map, durably, and mark the directory with its level."""
-        write_whole(self.path / "map", _MAP_VERSION + msgspec.msgpack.encode(known), mode=0o644)
+    def save_map(self, cluster_map: ClusterMap) -> None:
+        """Store the cluster map durably and mark the directory with its feature level."""
+        write_whole(
+            self.path / "map", _MAP_VERSION + msgspec.msgpack.encode(cluster_map), mode=0o644
+        )
         member = _read(self.identity_path / "member")
-        if member and member[0] != (level := max(_level_of(member), known.level)):
+        if member and member[0] != (level := max(_level_of(member), cluster_map.level)):
             self._write_member(level, member[1:])
 
     def _write_member(self, level: int, membership: bytes) -> None:
@@ -151,12 +155,12 @@ class NodeDirectory:
         return data
 
     def write_master_key(self, key: bytes) -> None:
-        """Keep the master key, readable by this user alone."""
+        """Store the master key, readable only by this user."""
         _make_directory(self.path)
         write_whole(self.path / "master.key", key, mode=0o600)
 
     def settled_master_key(self) -> bytes:
-        """Read the master key to keep it elsewhere. Raises as `master_key`, Unavailable."""
+        """Read the master key for export. Raises NotFound, or Unavailable during a rotation."""
         if self.next_master_key():
             raise Unavailable(
                 f"the master key in {self.path} is being replaced: finish it with "
@@ -165,55 +169,55 @@ class NodeDirectory:
         return self.master_key()
 
     def next_master_key(self) -> bytes:
-        """Read the key that is to take the master key's place; empty: none."""
+        """Read the new master key of a rotation in progress; empty if there is none."""
         return _read(self.path / "master.next") or b""
 
     def write_next_master_key(self, key: bytes) -> None:
-        """Keep a key beside the master key, durably."""
+        """Store the new master key durably, beside the current one."""
         write_whole(self.path / "master.next", key, mode=0o600)
 
     def promote_master_key(self) -> None:
-        """Have the next master key take the place of the one in force, which is gone then."""
+        """Overwrite the current master key with the new one."""
         self.write_session_key(self.session_key())
         self.write_master_key(self.next_master_key())
         (self.path / "master.next").unlink(missing_ok=True)
         sync_directory(self.path)
 
     def session_key(self) -> bytes:
-        """Give the key of session numbers: of the first master key, whichever is in force."""
+        """Return the key for session numbers, which always derives from the first master key."""
         return _read(self.path / "session.key") or session_key(self.master_key())
 
     def write_session_key(self, key: bytes) -> None:
-        """Keep the key of session numbers, readable by this user alone."""
+        """Store the key for session numbers, readable only by this user."""
         write_whole(self.path / "session.key", key, mode=0o600)
 
     def genesis(self) -> bytes | None:
-        """Give the command that makes the cluster, until it was applied."""
+        """Return the command that creates the cluster, or None once it has been applied."""
         return _read(self.path / "genesis")
 
     def write_genesis(self, command: bytes) -> None:
-        """Keep the command that makes the cluster."""
+        """Store the command that creates the cluster."""
         _make_directory(self.path)
         write_whole(self.path / "genesis", command, mode=0o600)
 
     def remove_genesis(self) -> None:
-        """Forget the command: the cluster is made."""
+        """Delete the genesis command after the cluster has been created."""
         (self.path / "genesis").unlink(missing_ok=True)
         sync_directory(self.path)
 
     def rebuilding(self) -> dict[int, int]:
-        """Give the groups whose replicas here must be taken from their peers, and their terms."""
+        """Return the term of each group whose replica must be rebuilt from its peers."""
         data = _read(self.path / "rebuild")
         return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
 
     def begins_empty(self) -> bool:
-        """Tell whether a metadata node may start without the log that it had."""
+        """Return whether this metadata node may start without its previous log."""
         return (self.path / "rebuild").exists()
 
     def write_rebuilding(self, terms: dict[int, int], *, begins_empty: bool = False) -> None:
-        """Keep which replicas must be taken from their peers, durably, until that is done.
+        """Record durably which replicas must still be rebuilt from their peers.
 
-        `begins_empty`: all of them, be there any or none.
+        `begins_empty` means that all replicas are rebuilt, even if `terms` lists none.
         """
         if terms or begins_empty:
             write_whole(self.path / "rebuild", msgspec.msgpack.encode(terms), mode=0o644)
@@ -222,19 +226,19 @@ class NodeDirectory:
             sync_directory(self.path)
 
     def disks(self) -> list[Path]:
-        """Give a storage node's disks."""
+        """Return the directories of a storage node's disks."""
         data = _read(self.path / "disks")
         return [] if data is None else [Path(line) for line in data.decode().splitlines() if line]
 
     def write_disks(self, disks: list[Path]) -> None:
-        """Keep the list of a storage node's disks."""
+        """Store the list of a storage node's disks."""
         _make_directory(self.path)
         lines = "".join(f"{disk.absolute()}\n" for disk in disks)
         write_whole(self.path / "disks", lines.encode(), mode=0o644)
 
 
 def _level_of(member: bytes) -> int:
-    """Give the level that a file `member` names; a damaged one names none."""
+    """Return the feature level in a `member` file, or the oldest level if it is corrupt."""
     if member and (member[0] <= levels.newest() or has_check(member)):
         return member[0]
     return levels.OLDEST

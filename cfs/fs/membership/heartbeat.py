@@ -1,13 +1,14 @@
-"""Tells the root leader twice a second that this node is alive, and how it is.
+"""Sends this node's liveness and statistics to the root leader twice a second.
 
-A node whose software is too old for the cluster ends with that: nobody speaks to it any more.
+A node whose software is too old for the cluster's feature level exits, because its peers no longer
+accept its connections.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -17,7 +18,6 @@ from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.ports import Host
 from cfs.net.log import LOG
 from cfs.net.ports import WallClock
 from cfs.net.system import SystemClock
@@ -25,14 +25,28 @@ from cfs.net.system import SystemClock
 PERIOD_S = 0.5
 TIMEOUT_S = 2.0
 ATTEMPT_S = 0.7
-"""A leader that stands still must not use up the silence that this node is allowed."""
-SHUT_OUT = "shut_out"
+"""Timeout of one attempt, so that a stalled leader cannot get this node marked down."""
+REJECTED_EVENT = "shut_out"
 SILENCE_S = 5.0
-"""How long the root leader may be out of reach before the log says so."""
+"""How long the root leader may be unreachable before an error is logged."""
+
+
+class ReplicaHost(Protocol):
+    """The part of a metadata node's Raft host that heartbeats report on."""
+
+    @property
+    def groups(self) -> Mapping[int, Any]:
+        """This node's replicas, by group number."""
+        ...
+
+    @property
+    def room(self) -> Any:
+        """The free-space monitor of this node's metadata disk."""
+        ...
 
 
 class HeartbeatSender:
-    """Beats until cancelled."""
+    """Sends heartbeats until cancelled."""
 
     def __init__(
         self,
@@ -42,7 +56,7 @@ class HeartbeatSender:
         leader: RootLeader,
         started_ms: int,
         version: str,
-        host: Host | None = None,
+        host: ReplicaHost | None = None,
         store_stat: Callable[[], StoreStat] | None = None,
         meta_bytes: Callable[[], tuple[int, int]] | None = None,
         counters: Callable[[], Mapping[str, int]] | None = None,
@@ -59,21 +73,21 @@ class HeartbeatSender:
         self._store_stat = store_stat
         self._meta_bytes = meta_bytes
         self._counters = counters
-        self._heard_at = 0.0
-        self._told = ""
+        self._last_reply_at = 0.0
+        self._logged_event = ""
         self.last: Heartbeat | None = None
-        """What was said last."""
+        """The most recent heartbeat."""
         self._memory = memory or rss_anon_bytes
         self._clock = clock or SystemClock()
         self._older_mounts = older_mounts
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Send a heartbeat every half second; what fails is sent anew, never queued.
+        """Send a heartbeat every half second. A failed heartbeat is dropped, never queued.
 
-        Raises Newer when the cluster has risen beyond this software.
+        Raises Newer if the cluster's feature level is too high for this software.
         """
         task_status.started()
-        due = self._heard_at = trio.current_time()
+        due = self._last_reply_at = trio.current_time()
         while True:
             try:
                 request = self.last = self.make()
@@ -82,50 +96,57 @@ class HeartbeatSender:
                 )
                 self._view.on_epoch(reply.epoch)
                 self._view.ahead_ms = reply.ahead_ms
-                self._heard()
+                self._on_reply()
             except (CfsError, OSError) as error:
-                self._unheard(error)
+                self._on_failure(error)
             due = max(due + PERIOD_S, trio.current_time())
             await trio.sleep_until(due)
 
     @property
     def is_shut_out(self) -> bool:
-        """Tell whether the cluster refuses this node."""
-        return self._told == SHUT_OUT
+        """Whether the cluster rejects this node."""
+        return self._logged_event == REJECTED_EVENT
 
-    def _heard(self) -> None:
-        """Note an answer; say so when the log had complained."""
-        self._heard_at = trio.current_time()
-        if self._told:
+    def _on_reply(self) -> None:
+        """Record a reply, and log the recovery if an error was logged before."""
+        self._last_reply_at = trio.current_time()
+        if self._logged_event:
             LOG.info("root_reached_again")
-            self._told = ""
+            self._logged_event = ""
 
-    def _unheard(self, error: Exception) -> None:
-        """Complain of being shut out at once, of silence after a while; once each, not per beat."""
+    def _on_failure(self, error: Exception) -> None:
+        """Log a rejection immediately and an outage after `SILENCE_S`, each only once."""
         if isinstance(error, CfsError) and error.is_outdated:
             raise levels.Newer(
-                "the cluster has risen beyond this software, which runs at levels up to "
-                f"{levels.newest()}: install the release that the other nodes run (cfs status)",
+                (
+                    "the cluster's feature level is too high for this software, which "
+                    f"supports levels up to {levels.newest()}: install the release that the "
+                    "other nodes run (cfs status)"
+                ),
                 reason="level",
             ) from error
         if isinstance(error, CfsError) and error.is_turned_away:
             event, advice = (
-                SHUT_OUT,
+                REJECTED_EVENT,
                 (
-                    "unless it was revoked: compare the clocks, see whether most meta nodes run; "
-                    "else enrol an empty directory: cfs node token, cfs node join"
+                    "check the clocks and that a majority of metadata nodes is "
+                    "running; if this node was revoked, enrol an empty directory: cfs "
+                    "node token, cfs node join"
                 ),
             )
-        elif trio.current_time() - self._heard_at < SILENCE_S:
+        elif trio.current_time() - self._last_reply_at < SILENCE_S:
             return
         else:
-            event, advice = "root_out_of_reach", "see whether a majority of meta nodes runs"
-        if self._told != event:
+            event, advice = (
+                "root_out_of_reach",
+                "check that a majority of metadata nodes is running",
+            )
+        if self._logged_event != event:
             LOG.error(event, error=str(error), advice=advice)
-            self._told = event
+            self._logged_event = event
 
     def make(self) -> Heartbeat:
-        """Build a heartbeat from how things are now."""
+        """Build a heartbeat from the node's current state."""
         log_bytes, state_bytes = self._meta_bytes() if self._meta_bytes is not None else (0, 0)
         groups = self._host.groups if self._host is not None else {}
         return Heartbeat(
@@ -152,7 +173,7 @@ _VOTING = ("follower", "candidate")
 
 
 def load_of(number: int, group: Any) -> GroupLoad:
-    """Describe a replica; a voter whose vote counts less is shown as `doubtful` (a lost tail)."""
+    """Describe a replica. A voter that may have lost its log tail has the role `doubtful`."""
     return GroupLoad(
         group=number,
         role="doubtful" if group.doubtful and group.role in _VOTING else group.role,
@@ -165,7 +186,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
 
 
 def rss_anon_bytes() -> int:
-    """Read this process's anonymous memory from proc(5) `status`, in bytes; 0 if not there."""
+    """Return this process's anonymous memory in bytes, or 0 if /proc does not report it."""
     for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) * 1024

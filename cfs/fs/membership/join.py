@@ -1,7 +1,8 @@
-"""Enrols this machine with a token: makes a key, has it signed, writes the node's directory.
+"""Enrols this machine with a token: creates a key, gets it signed, writes the node directory.
 
-The key is kept on disk before the token is used. So when the answer is lost, or this machine dies,
-the same call again continues: the root group lets a used token enrol the same key once more.
+The key is stored on disk before the token is used. If the reply is lost or this machine crashes,
+repeating the call resumes the enrolment: the root group accepts a used token again for the same
+key.
 """
 
 from __future__ import annotations
@@ -36,19 +37,19 @@ async def join(
     transport: Transport | None = None,
     clock: WallClock = SystemClock(),  # noqa: B008 - it has no state
 ) -> Membership:
-    """Enrol and write `directory`; durable on return.
+    """Enrol this machine and write its identity to `directory`; durable on return.
 
-    `role`: must be the token's when given. `host` and `port`: where meta and storage nodes will
-    serve. Raises Malformed (the token), Refused (used, expired, name taken, directory in use) and
-    DeadlineExceeded when no root leader answered in time. Whether the token has expired is decided
-    by the cluster's clock: this machine's may be wrong.
+    `role`, if given, must match the token. `host` and `port` are the address at which a metadata or
+    storage node will listen. Raises Malformed (invalid token), Refused (token used or expired, name
+    taken, directory in use), or DeadlineExceeded if no root leader responded in time. The cluster's
+    clock decides whether the token has expired, because this machine's may be wrong.
     """
     token = decode_token(token_text)
     if role and role != token.role:
         raise Refused(f"this token is for the role {token.role}, not {role}")
     if token.role in (Role.META, Role.STORAGE) and not (host and port):
         raise Malformed(
-            f"a {token.role} node needs the address it serves at: give --host and --port"
+            f"a {token.role} node needs an address to listen on: give --host and --port"
         )
     home = NodeDirectory(directory)
     home.require_empty()
@@ -69,7 +70,7 @@ async def join(
     reply = await _enrol(token, request, transport, timeout_s, clock)
     if token.role == Role.META:
         home.write_master_key(reply.secrets["master_key"])
-        if "session_key" in reply.secrets:  # not from an older leader
+        if "session_key" in reply.secrets:  # an older leader does not send it
             home.write_session_key(reply.secrets["session_key"])
     if disks:
         home.write_disks(list(disks))
@@ -91,28 +92,29 @@ async def join(
 async def _enrol(
     token: Token, request: root.Enrol, transport: Transport, timeout_s: float, clock: WallClock
 ) -> root.EnrolReply:
-    """Enrol with the root leader; name the clocks when they have to do with a refusal."""
+    """Enrol with the root leader. A refusal mentions the clocks if they may be the cause."""
     try:
         reply = await ask_by_address(
             transport, token.addresses, "root.enrol", request, timeout_s=timeout_s
         )
     except DeadlineExceeded as error:
-        raise DeadlineExceeded(f"nobody could enrol {request.name}: {error}") from None
+        raise DeadlineExceeded(f"could not enrol {request.name}: {error}") from None
     except Refused as error:
-        ours_ms, theirs_ms = clock.time_ns() // 1_000_000, error.detail.get("now_ms", 0)
-        ends_ms = token.expires_s * 1000
+        local_ms, cluster_ms = clock.time_ns() // 1_000_000, error.detail.get("now_ms", 0)
+        expires_ms = token.expires_s * 1000
         if (
-            error.detail.get("reason") == "alert" and ends_ms < ours_ms
+            error.detail.get("reason") == "alert" and expires_ms < local_ms
         ):  # older nodes do not say why
             raise Refused(
-                f"this token has expired: it was good until {moment(ends_ms)}, and this machine's "
-                f"clock says {moment(ours_ms)}; make a new one with cfs node token"
+                f"this token has expired: it was valid until {moment(expires_ms)}, and "
+                f"this machine's clock says {moment(local_ms)}; create a new one with "
+                "cfs node token"
             ) from None
-        if not theirs_ms or abs(ours_ms - theirs_ms) < APART_MS:
+        if not cluster_ms or abs(local_ms - cluster_ms) < APART_MS:
             raise
-        off = span((ours_ms - theirs_ms) / 1000)
+        off = span((local_ms - cluster_ms) / 1000)
         raise Refused(
-            f"{error} (this machine's clock, {off} off, says {moment(ours_ms)})"
+            f"{error} (this machine's clock, {off} off, says {moment(local_ms)})"
         ) from None
     assert isinstance(reply, root.EnrolReply)
     return reply

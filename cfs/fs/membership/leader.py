@@ -1,4 +1,4 @@
-"""Calls to the root leader, and to those of shards: whoever it is, through changes of it."""
+"""Calls the leaders of the root group and the shards, following leader changes."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ class RootLeader:
     async def ask(
         self, method: str, request: Any, *, timeout_s: float = 15.0, attempt_s: float = ATTEMPT_S
     ) -> Any:
-        """Call the leader; give the reply. One silent node costs `attempt_s` at most.
+        """Call the root leader and return its reply.
 
-        Raises as `Leaders.ask` does.
+        An unresponsive node delays the call by at most `attempt_s`. Raises the errors of `Leaders`.
         """
         tried = self._view.root_leader
-        if tried is not None:  # of which others hear, too
+        if tried is not None:  # other callers update this hint too
             self._leaders.known[ROOT_GROUP] = tried
         deadline = trio.current_time() + timeout_s
         try:
@@ -40,14 +40,14 @@ class RootLeader:
                 ROOT_GROUP, method, request, deadline=deadline, attempt_s=attempt_s
             )
         finally:
-            found = self._leaders.known.get(ROOT_GROUP)
-            if found is not None or self._view.root_leader == tried:
-                self._view.root_leader = found
+            leader = self._leaders.known.get(ROOT_GROUP)
+            if leader is not None or self._view.root_leader == tried:
+                self._view.root_leader = leader
 
     async def begin(
         self, group: int, method: str, request: Any, *, timeout_s: float, attempt_s: float
     ) -> tuple[int, Any]:
-        """Call the leader of a group; give the node, too: it has what comes next."""
+        """Call a group's leader. Return its node id, for follow-up calls, and the reply."""
         deadline = trio.current_time() + timeout_s
         reply = await self._leaders.ask(
             group, method, request, deadline=deadline, attempt_s=attempt_s
@@ -64,7 +64,7 @@ class RootLeader:
         return reply
 
     async def ask_any(self, method: str, request: Any) -> Any:
-        """Call every meta node in turn until one has an answer. Raises the last one's error."""
+        """Call each metadata node in turn and return the first reply. Raises the last error."""
         error: CfsError = Unavailable("the cluster map names no metadata node")
         for node in self._view.meta_nodes():
             try:

@@ -1,14 +1,15 @@
-"""Lets members in that were away, and has this process's own certificate renewed before its use.
+"""A TLS transport that admits returning members and renews its own certificate before use.
 
-An ended certificate proves that its holder is a member who was away (`docs/keys.md`). It gives:
+An expired certificate proves that its holder is a member that was offline (`docs/keys.md`). It
+grants:
 
-* to a metadata node, from another metadata node: everything. After a standstill of the whole
-  cluster each of them has ended, and only together they make a root leader who renews.
-* to a metadata node, from anybody else: finding the root leader, and being renewed by it.
-* to everybody else: nothing. They wait until it is renewed, which takes seconds.
+* between two metadata nodes: full access. After a long outage of the whole cluster all their
+  certificates have expired, and only together can they elect a root leader to renew them.
+* from any other member to a metadata node: finding the root leader and renewing the certificate.
+* on any other node: nothing. The holder waits for its renewal, which takes seconds.
 
-Every process renews before it makes its first connection, but for metadata nodes: those need their
-connections to elect who renews them.
+Every process renews before its first connection, except metadata nodes, which need their
+connections to elect the leader that renews them.
 """
 
 from __future__ import annotations
@@ -35,42 +36,43 @@ from cfs.net.tls import Standing, TlsTransport
 Addresses = tuple[tuple[str, int], ...]
 
 PATIENCE_S = 15.0
-"""How long an ended certificate waits for a root leader: as long as a call to it does."""
-EARLY_S = 2.0
-"""The same for one that is still good: the command goes on without."""
+"""Timeout for renewing an expired certificate; equal to that of any root leader call."""
+EARLY_RENEW_TIMEOUT_S = 2.0
+"""Timeout for renewing a certificate that is still valid; the command continues anyway."""
 
 
 class MemberTransport(TlsTransport):
-    """The transport of whoever lives in a node's directory."""
+    """The TLS transport of a process whose identity is in a node directory."""
 
     def __init__(
         self, home: NodeDirectory, counters: Counters, *, clock: WallClock, threads: Threads
     ) -> None:
-        super().__init__(home.identity(), counters, clock=clock, standing=self._stands)
+        super().__init__(home.identity(), counters, clock=clock, standing=self._access_of_expired)
         self._home = home
         self._threads = threads
         self._renewing = trio.Lock()
 
     async def ready(self, clock_ms: int = 0) -> bool:
-        """Renew the certificate if it has ended, by this clock or a peer's; tell whether it was.
+        """Renew the certificate if it has expired, and return whether it was renewed.
 
-        Clients and administrators, which may not run for long, renew it from half of its life on,
-        too, and when the authority changed; then failing is no harm. Raises Refused and
-        DeadlineExceeded when an ended one could not be renewed.
+        Expiry is judged by a peer's `clock_ms` if given, else by the local clock. Clients and
+        administrators may be short-lived, so they also renew after half of the lifetime and after a
+        CA change; a failure is harmless then. Raises Refused or DeadlineExceeded if an expired
+        certificate could not be renewed.
         """
         if self.subject.role == Role.META or not self._due(clock_ms):
             return False
         async with self._renewing:
             if not self._due(clock_ms):
                 return True
-            ended = self.subject.ended(self._now_s(clock_ms))
+            expired = self.subject.ended(self._now_s(clock_ms))
             try:
-                return await self._renew(PATIENCE_S if ended else EARLY_S)
+                return await self._renew(PATIENCE_S if expired else EARLY_RENEW_TIMEOUT_S)
             except (CfsError, OSError) as error:
                 LOG.warning("certificate_not_renewed", error=str(error))
-                if not ended or clock_ms or self.subject.role == Role.STORAGE:
+                if not expired or clock_ms or self.subject.role == Role.STORAGE:
                     return False
-                raise self._explained(error) from None
+                raise self._renewal_error(error) from None
 
     def _due(self, clock_ms: int) -> bool:
         now_s = self._now_s(clock_ms)
@@ -86,78 +88,84 @@ class MemberTransport(TlsTransport):
         return clock_ms / 1000 if clock_ms else self.clock.time_ns() / 1e9
 
     def _older_authority(self) -> bool:
-        known = _map_of(self._home)
-        return known is not None and self._home.membership().authority < known.authority
+        cluster_map = _map_of(self._home)
+        return cluster_map is not None and self._home.membership().authority < cluster_map.authority
 
-    async def _renew(self, patience_s: float) -> bool:
-        """Have the root leader renew it, unless the cluster's clock says that it need not be."""
-        known, member = _map_of(self._home), self._home.membership()
-        if known is None:
+    async def _renew(self, timeout_s: float) -> bool:
+        """Renew the certificate at the root leader, unless the cluster's clock shows no need."""
+        cluster_map, member = _map_of(self._home), self._home.membership()
+        if cluster_map is None:
             return False
-        older = member.authority < known.authority
+        older = member.authority < cluster_map.authority
 
-        def needless(asked: root.GetMapReply) -> bool:
-            good = bool(asked.now_ms) and not self.identity.needs_renewal(asked.now_ms / 1000)
-            return good and not older
+        def needless(map_reply: root.GetMapReply) -> bool:
+            valid = bool(map_reply.now_ms) and not self.identity.needs_renewal(
+                map_reply.now_ms / 1000
+            )
+            return valid and not older
 
-        addresses = tuple((n.host, n.port) for n in known.nodes if n.role == Role.META)
+        addresses = tuple((n.host, n.port) for n in cluster_map.nodes if n.role == Role.META)
         try:
-            got = await self._ask(self.identity, addresses, patience_s, needless)
+            result = await self._request_renewal(self.identity, addresses, timeout_s, needless)
         except Refused as error:
             if error.detail.get("reason") != "alert":
                 raise
-            lent = await self._borrow(addresses)
-            got = await self._ask(lent, addresses, patience_s)
-        if got is None:
+            interim = await self._interim_identity(addresses)
+            result = await self._request_renewal(interim, addresses, timeout_s)
+        if result is None:
             return False
-        key, reply = got
+        key, reply = result
         member, identity = renewed(member, key, reply)
         self.reload(identity)
         try:
             await self._threads.run(self._home.write_identity, member, identity)
-        except OSError as error:  # good for as long as this process lives
+        except OSError as error:  # the certificate remains usable until this process exits
             LOG.warning("certificate_not_kept", error=str(error))
         return True
 
-    async def _ask(
-        self, shown: Identity, addresses: Addresses, patience_s: float,
-        needless: Callable[[root.GetMapReply], bool] = lambda _asked: False,
+    async def _request_renewal(
+        self, identity: Identity, addresses: Addresses, timeout_s: float,
+        needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
     ) -> tuple[bytes, root.EnrolReply] | None:  # fmt: skip
-        """Ask the root leader, as `shown`; give the new key and the reply, None if needless."""
+        """Request a renewal as `identity`. Return the new key and reply, or None if unneeded."""
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
-        plain = TlsTransport(shown, self.counters, clock=self.clock)
+        plain = TlsTransport(identity, self.counters, clock=self.clock)
         reply = await ask_by_address(
-            plain, addresses, "root.renew", request, timeout_s=patience_s, needless=needless
+            plain, addresses, "root.renew", request, timeout_s=timeout_s, needless=needless
         )
         return None if reply is None else (key, reply)
 
-    async def _borrow(self, addresses: Addresses) -> Identity:
-        """Get what an older leader, who does not let in who was away, takes for good."""
+    async def _interim_identity(self, addresses: Addresses) -> Identity:
+        """Get an interim certificate for an older leader, which rejects expired ones."""
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
         plain = TlsTransport(self.identity, self.counters, clock=self.clock)
         reply = await ask_any_address(plain, addresses, "root.renew", request)
         return Identity(key, reply.certificate, reply.ca_bundle)
 
-    def _explained(self, error: Exception) -> CfsError:
+    def _renewal_error(self, error: Exception) -> CfsError:
         if isinstance(error, Refused) and error.detail.get("reason") == "forgotten":
             return error
         subject = self.subject
         kind = DeadlineExceeded if isinstance(error, DeadlineExceeded) else Refused
         return kind(
-            f"the certificate of {subject.role} {subject.name} ended "
+            f"the certificate of {subject.role} {subject.name} expired "
             f"{moment(subject.not_after_s * 1000)} and could not be renewed: {error}"
         )
 
-    def _stands(self, subject: Subject) -> Standing:
-        """Judge a peer whose certificate has ended."""
+    def _access_of_expired(self, subject: Subject) -> Standing:
+        """Decide how much access a peer with an expired certificate gets."""
         if self.subject.role != Role.META or subject.role == Role.ENROL:
             return Standing.REFUSED
         if subject.role != Role.META:
             return Standing.RETURNING
-        known = _map_of(self._home)
-        names = () if known is None else {n.name for n in known.nodes if n.role == Role.META}
+        cluster_map = _map_of(self._home)
+        names = (
+            ()
+            if cluster_map is None
+            else {n.name for n in cluster_map.nodes if n.role == Role.META}
+        )
         return Standing.MEMBER if subject.name in names else Standing.RETURNING
 
 

@@ -1,11 +1,12 @@
-"""Whether nodes can reach each other, and not only the root leader that hears them.
+"""Probes whether nodes can reach each other, which heartbeats alone do not show.
 
-A node whose address leads nowhere (it listens on loopback, a firewall, a wrong name) goes on
-sending heartbeats. So each node is called by `PROBERS` others, on other machines where there are
-any, and those say in their own heartbeats whom they cannot reach. Who calls whom follows from the
-map alone.
+A node whose address is unusable (it listens on loopback, a firewall blocks it, its host name is
+wrong) still sends heartbeats. So each node is probed by `PROBERS` others, on other machines if
+there are any, which report failures in their own heartbeats. The assignment of probers follows from
+the cluster map alone.
 
-A node counts as out of reach after `TRIES` failures in a row: one slow answer says nothing.
+A node counts as unreachable after `TRIES` consecutive failures, because one slow reply proves
+nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 
 PERIOD_S = 1.0
-ANSWER_S = 1.5
+PROBE_TIMEOUT_S = 1.5
 TRIES = 3
 PROBERS = 3
 ERROR_MAX = 200
@@ -27,7 +28,7 @@ _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
 class Reach:
-    """Calls some other nodes again and again, and remembers who does not answer."""
+    """Probes the nodes assigned to this one and tracks which of them do not respond."""
 
     def __init__(self, node_id: int) -> None:
         self._node_id = node_id
@@ -35,11 +36,11 @@ class Reach:
 
     @property
     def unreached(self) -> dict[int, str]:
-        """Give the nodes that this one cannot reach, and why."""
-        return {n: said for n, (tries, said) in self._failures.items() if tries >= TRIES}
+        """The last error for each node that this node cannot reach."""
+        return {n: error for n, (tries, error) in self._failures.items() if tries >= TRIES}
 
     async def look(self, nodes: Sequence[Node], calls: Calls, epoch: int) -> None:
-        """Call those that are this node's to call, once."""
+        """Probe each assigned node once."""
         chosen = called_by(self._node_id, nodes)
         self._failures = {
             n: f for n, f in self._failures.items() if any(n == c.node_id for c in chosen)
@@ -55,7 +56,7 @@ class Reach:
             else ("store.stat", meta.Empty())
         )
         try:
-            await calls.call(node.node_id, *request, timeout_s=ANSWER_S)
+            await calls.call(node.node_id, *request, timeout_s=PROBE_TIMEOUT_S)
         except (Unavailable, DeadlineExceeded) as error:
             tries, _ = self._failures.get(node.node_id, (0, ""))
             self._failures[node.node_id] = (tries + 1, str(error)[:ERROR_MAX])
@@ -66,9 +67,10 @@ class Reach:
 
 
 def called_by(node_id: int, nodes: Iterable[Node]) -> list[Node]:
-    """Give the nodes that `node_id` has to call: each is called by the `PROBERS` before it.
+    """Return the nodes that `node_id` must probe.
 
-    "Before" is in the ring of ids; those on the same machine are passed over if there are others.
+    Each node is probed by its `PROBERS` predecessors in the ring of ids. Predecessors on the same
+    machine are skipped if the cluster has several machines.
     """
     ring = sorted((n for n in nodes if n.state in _SERVING), key=lambda n: n.node_id)
     several = len({n.host for n in ring}) > 1

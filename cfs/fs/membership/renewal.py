@@ -1,8 +1,8 @@
-"""Renews this process's certificate: at half of its life, and when the authority changed.
+"""Renews this process's certificate at half of its lifetime and after a CA change.
 
-A renewal also brings the bundle of trusted authorities, so the three steps of changing the
-authority (`admin`) wait for everybody's. A fresh key is made each time; the old identity stays
-valid and in use until the new one is on disk, or the disk refused it.
+A renewal also delivers the bundle of trusted CAs, so each of the three steps of a CA rotation waits
+for all members to renew. Every renewal uses a new key. The old identity stays valid and in use
+until the new one has been written to disk or the write has failed.
 """
 
 from __future__ import annotations
@@ -25,18 +25,21 @@ from cfs.net.ports import Threads, WallClock
 LOOK_S = 2.0
 RETRY_S = 5.0
 COMPARE_S = 3600.0
-"""How often the cluster is asked for the time: this machine's clock may be wrong by years, and a
-certificate must neither end unnoticed nor be renewed every two seconds."""
+"""Interval between queries for the cluster's time.
+
+The local clock may be wrong by years, and a certificate must neither expire unnoticed nor be
+renewed every two seconds.
+"""
 
 
 def renewed(member: Membership, key: bytes, reply: root.EnrolReply) -> tuple[Membership, Identity]:
-    """Put together what a renewal gives."""
+    """Build the membership record and identity that result from a renewal."""
     identity = Identity(key, reply.certificate, reply.ca_bundle)
     return msgspec.structs.replace(member, authority=reply.map.authority), identity
 
 
 class Renewal:
-    """Keeps the identity of one process in force."""
+    """Keeps the certificate of one process valid."""
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class Renewal:
         self._compare_at = 0.0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Renew whenever it is due; for ever."""
+        """Renew the certificate whenever it is due, until cancelled."""
         identity = await self._threads.run(self._home.identity)
         member = await self._threads.run(self._home.membership)
         task_status.started()
@@ -76,7 +79,7 @@ class Renewal:
             await trio.sleep(pause_s)
 
     async def _due(self, identity: Identity) -> bool:
-        """Tell whether half of the certificate's life is over, by the cluster's clock."""
+        """Return whether half of the certificate's lifetime has passed on the cluster's clock."""
         if trio.current_time() >= self._compare_at:
             await self._compare()
         if not identity.needs_renewal(self._now_s()):
@@ -88,7 +91,7 @@ class Renewal:
         return (self._clock.time_ns() // 1_000_000 + self._ahead_ms) / 1000
 
     async def _compare(self) -> None:
-        """Ask for the cluster's time; nodes of older versions do not tell theirs."""
+        """Measure the offset to the cluster's clock. Older nodes do not report their time."""
         request = root.GetMap(have_epoch=self._view.epoch)
         try:
             reply = await self._leader.ask("root.map", request)
@@ -109,13 +112,14 @@ class Renewal:
         except DeadlineExceeded as error:
             if not error.is_turned_away:
                 raise
-            # An older leader does not let in who was away: with what another node lends it does.
+            # An older leader rejects expired certificates, but accepts an interim certificate from
+            # another node.
             request = msgspec.structs.replace(request, interim=True)
             reply = await self._leader.ask_any("root.renew", request)
         self._view.offer(reply.map)
         member, identity = renewed(member, key, reply)
         try:
             await self._threads.run(self._home.write_identity, member, identity)
-        except OSError as error:  # good for as long as this process lives
+        except OSError as error:  # the certificate remains usable until this process exits
             LOG.warning("certificate_not_kept", error=str(error))
         return member, identity

@@ -1,9 +1,10 @@
-"""The cluster map as this process knows it: the newest it has seen, never an older one.
+"""This process's copy of the cluster map, which only ever moves to newer epochs.
 
-Three ways bring a newer map: a peer's epoch in any frame (`on_epoch`) or a caller that needs one
-(`refresh`) makes this view ask the meta nodes; a meta node that holds the root group offers what
-it applied (`offer`). The last known map is kept in the node's directory, so that a process finds
-the meta nodes without a root leader. A node also finds out which others of the map it cannot reach.
+A newer map arrives in three ways. A peer's epoch in any frame (`on_epoch`), or a caller that needs
+a newer map (`refresh`), makes the view fetch it from the metadata nodes. A metadata node with a
+root replica passes in the map that it has applied (`offer`). The last map is stored in the node's
+directory, so that a process can find the metadata nodes without a root leader. On a node, the view
+also probes whether the other nodes are reachable.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ from cfs.net.log import LOG
 from cfs.net.ports import Calls, Threads
 
 ASK_S = 2.0
-"""How long one meta node may take to give the map."""
+"""Timeout for fetching the map from one metadata node."""
 PAUSE_S = 0.1
 HOLD_TRIES = 10
 PAUSE_S_MAX = 2.0
 
 
 class ClusterView:
-    """The newest map; `run` keeps it so."""
+    """Holds the newest known cluster map; `run` keeps it up to date."""
 
     def __init__(
         self,
-        known: ClusterMap,
+        cluster_map: ClusterMap,
         *,
         node_id: int = 0,
         save: Callable[[ClusterMap], None] | None = None,
         threads: Threads | None = None,
     ) -> None:
-        self._map = known
+        self._map = cluster_map
         self._nodes: dict[int, Node] = {}
         self._revoked: frozenset[int] = frozenset()
         self._node_id = node_id
@@ -45,19 +46,19 @@ class ClusterView:
         self._threads = threads
         self._calls: Calls | None = None
         self._wanted = 0
-        self._kept = known.epoch
-        self.kept_level = known.level
-        """Level of the map that is on disk."""
+        self._saved_epoch = cluster_map.epoch
+        self.kept_level = cluster_map.level
+        """Feature level of the map stored on disk."""
         self._wake = trio.Event()
-        self._asking: trio.Event | None = None
-        self._turn = node_id
-        self._keeping = trio.Lock()
+        self._fetching: trio.Event | None = None
+        self._next_index = node_id
+        self._save_lock = trio.Lock()
         self._watchers: list[Callable[[ClusterMap], None]] = []
         self._reach = reach.Reach(node_id)
         self.ahead_ms = 0
-        """How far this node's clock is ahead of most nodes', as last heard."""
+        """How far this node's clock is ahead of the cluster median, as last reported."""
         self.root_leader: int | None = None
-        """Who leads the root group, as last heard; a hint."""
+        """The last known leader of the root group; only a hint."""
         self._index()
 
     # --- reading
@@ -69,25 +70,25 @@ class ClusterView:
 
     @property
     def epoch(self) -> int:
-        """Its epoch."""
+        """The epoch of the current map."""
         return self._map.epoch
 
     def node(self, node_id: int) -> Node | None:
-        """Find a node."""
+        """Return the node with this id, or None."""
         return self._nodes.get(node_id)
 
     def resolve(self, node_id: int) -> tuple[str, int] | None:
-        """Give a node's address, for the pool."""
+        """Return a node's address, for the connection pool."""
         node = self._nodes.get(node_id)
         return None if node is None else (node.host, node.port)
 
     def name_of(self, node_id: int) -> str | None:
-        """Give the name a node's certificate must show."""
+        """Return the name that a node's certificate must contain."""
         node = self._nodes.get(node_id)
         return None if node is None else node.name
 
     def refused(self, serial: int) -> bool:
-        """Tell whether a certificate is revoked."""
+        """Return whether a certificate is revoked."""
         return serial in self._revoked
 
     @property
@@ -96,79 +97,79 @@ class ClusterView:
         return self._reach.unreached
 
     def meta_nodes(self) -> list[int]:
-        """Give the meta nodes, those that hold the root group first."""
+        """Return the ids of the metadata nodes, with the root group's voters first."""
         voters = [g.voters for g in self._map.groups if g.group == 0]
         first = list(voters[0]) if voters else []
         rest = [n.node_id for n in self._map.nodes if n.role == Role.META]
         return first + [n for n in rest if n not in first]
 
     def watch(self, callback: Callable[[ClusterMap], None]) -> None:
-        """Call `callback` with every newer map, at once after it is adopted; it must not block."""
+        """Call `callback` immediately after each newer map is adopted. It must not block."""
         self._watchers.append(callback)
 
-    # --- becoming newer
+    # --- updating
 
     def attach(self, calls: Calls) -> None:
-        """Use this pool from now on (the pool needs the view first)."""
+        """Set the connection pool, which can only be created after the view."""
         self._calls = calls
 
     def on_epoch(self, epoch: int) -> None:
-        """Hear of an epoch; a newer one makes `run` refresh."""
+        """Note a peer's map epoch. A newer one makes `run` refresh the map."""
         if epoch > self._map.epoch and epoch > self._wanted:
             self._wanted = epoch
             self._wake.set()
 
-    def offer(self, known: ClusterMap | None, leader: int | None = None) -> bool:
-        """Adopt a map if it is newer; tell whether it was."""
+    def offer(self, cluster_map: ClusterMap | None, leader: int | None = None) -> bool:
+        """Adopt a map if it is newer, and return whether it was."""
         if leader is not None:
             self.root_leader = leader
-        if known is None or known.epoch <= self._map.epoch:
+        if cluster_map is None or cluster_map.epoch <= self._map.epoch:
             return False
-        if known.cluster_id != self._map.cluster_id:
-            LOG.error("map_foreign", cluster=known.name)
+        if cluster_map.cluster_id != self._map.cluster_id:
+            LOG.error("map_foreign", cluster=cluster_map.name)
             return False
-        self._map = known
+        self._map = cluster_map
         self._index()
         self._wake.set()
         for callback in self._watchers:
-            callback(known)
+            callback(cluster_map)
         return True
 
     async def refresh(self) -> None:
-        """Ask the meta nodes, one after another, until one answers.
+        """Fetch the map from the metadata nodes, trying each in turn.
 
-        Calls at the same time share one question. Raises Unavailable when none answers. While it
-        waits, a newer map may arrive another way.
+        Concurrent calls share one request. Raises Unavailable if no node responds. A newer map may
+        arrive by another route during the wait.
         """
-        if self._asking is not None:
-            await self._asking.wait()
+        if self._fetching is not None:
+            await self._fetching.wait()
             return
-        self._asking = trio.Event()
+        self._fetching = trio.Event()
         try:
-            await self._ask()
+            await self._fetch()
         finally:
-            self._asking.set()
-            self._asking = None
+            self._fetching.set()
+            self._fetching = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Refresh when a newer epoch was heard of, and keep newer maps on disk; for ever.
+        """Fetch newer maps and store them on disk, until cancelled.
 
-        A node also calls others, to know whether it reaches them.
+        A node also probes whether it can reach other nodes.
         """
         async with trio.open_nursery() as nursery:
             if self._node_id:
-                nursery.start_soon(self._call_others)
+                nursery.start_soon(self._probe_peers)
             task_status.started()
             await self._follow()
 
-    async def _call_others(self) -> None:
+    async def _probe_peers(self) -> None:
         while True:
             await trio.sleep(reach.PERIOD_S)
             if self._calls is not None:
                 await self._reach.look(self._map.nodes, self._calls, self._map.epoch)
 
     async def _follow(self) -> None:
-        self._kept = 0  # `run` writes what it starts with: the file may be damaged or gone
+        self._saved_epoch = 0  # rewrite the initial map, because the file may be corrupt or missing
         pause_s = PAUSE_S
         while True:
             self._wake = trio.Event()
@@ -177,7 +178,7 @@ class ClusterView:
                     await self.refresh()
                 except CfsError as error:
                     LOG.debug("map_refresh_failed", error=str(error))
-            await self._keep()
+            await self._persist()
             if self._wanted > self._map.epoch:
                 with trio.move_on_after(pause_s):
                     await self._wake.wait()
@@ -187,36 +188,36 @@ class ClusterView:
                 await self._wake.wait()
 
     async def settle(self) -> None:
-        """Fetch the map if a newer epoch was heard of, and keep it on disk.
+        """Fetch the map if a newer epoch has been seen, and store it on disk.
 
-        For short commands that do not `run` the view: without it they would know only the nodes of
-        the day they enrolled. What fails is left for the next one.
+        This is for short commands that do not `run` the view, which would otherwise know only the
+        nodes that existed when they enrolled. After a failure, the next command tries again.
         """
         with trio.move_on_after(ASK_S):
             try:
                 if self._wanted > self._map.epoch:
                     await self.refresh()
-                await self._keep()
+                await self._persist()
             except CfsError as error:
                 LOG.debug("map_refresh_failed", error=str(error))
 
     async def hold(self, epoch: int) -> None:
-        """Have a map of at least this epoch, on disk. Raises Unavailable when that cannot be."""
+        """Ensure that a map of at least this epoch is on disk. Raises Unavailable."""
         self.on_epoch(epoch)
         for _ in range(HOLD_TRIES):
             if self._map.epoch >= epoch:
                 break
             await self.refresh()
-            if self._map.epoch < epoch:  # whoever answered has not applied it yet
+            if self._map.epoch < epoch:  # the responding node has not applied it yet
                 await trio.sleep(PAUSE_S)
-        await self._keep()
-        if self._map.epoch < epoch or (self._save is not None and self._kept < epoch):
-            raise Unavailable(f"the cluster map of epoch {epoch} is not here yet: ask again")
+        await self._persist()
+        if self._map.epoch < epoch or (self._save is not None and self._saved_epoch < epoch):
+            raise Unavailable(f"the cluster map of epoch {epoch} has not arrived yet: try again")
 
-    async def _keep(self) -> None:
-        async with self._keeping:
+    async def _persist(self) -> None:
+        async with self._save_lock:
             newest = self._map
-            if self._save is None or self._kept >= newest.epoch:
+            if self._save is None or self._saved_epoch >= newest.epoch:
                 return
             try:
                 if self._threads is None:
@@ -226,20 +227,20 @@ class ClusterView:
             except OSError as error:
                 LOG.warning("map_not_saved", error=str(error))
             else:
-                self._kept = newest.epoch
+                self._saved_epoch = newest.epoch
                 self.kept_level = newest.level
 
-    async def _ask(self) -> None:
+    async def _fetch(self) -> None:
         if self._calls is None:
             raise Unavailable("this process has no connections yet")
         nodes = [n for n in self.meta_nodes() if n != self._node_id]
         if not nodes:
             return
-        self._turn += 1
+        self._next_index += 1
         failure: CfsError | None = None
         answered = False
         for offset in range(len(nodes)):
-            node = nodes[(self._turn + offset) % len(nodes)]
+            node = nodes[(self._next_index + offset) % len(nodes)]
             request = root.GetMap(have_epoch=self._map.epoch)
             try:
                 reply, _ = await self._calls.call(node, "root.map", request, timeout_s=ASK_S)
@@ -252,9 +253,13 @@ class ClusterView:
                 return
         if not answered and failure is not None:
             refused = failure.is_turned_away
-            cure = "join anew, in an empty directory" if refused else "see that they run"
+            advice = (
+                "join the cluster again with an empty directory"
+                if refused
+                else "check that the metadata nodes are running"
+            )
             raise Unavailable(
-                f"no meta node gave the cluster map: {failure}; {cure}",
+                f"no metadata node returned the cluster map: {failure}; {advice}",
                 refused=refused, outdated=failure.is_outdated,
             )  # fmt: skip
 

@@ -1,25 +1,24 @@
-"""The root group in service: the cluster map, membership, enrolment, status, long operations.
+"""The root group's services: cluster map, membership, enrolment, status and jobs.
 
-office      a meta node's share of all this, put together; read this first
-led         what the root leader runs while it leads
-service     answers every `root.*` method
-replica     this node's replica of the root group: proposing, reading, the map it applied
-bootstrap   makes a cluster; starts the groups of its first node
-members     brings this node's Raft groups to what the map says
-upgrade     raises the cluster's level
+server      assembles this package for one metadata node; read this first
+leadership  runs the root leader's workers for one term at a time
+service     handles the `root.*` RPC methods
+replica     this node's replica of the root group: proposals, reads, the applied map
+bootstrap   creates a cluster and starts the groups of its first node
+members     reconciles this node's Raft groups with the cluster map
+upgrade     raises the cluster's feature level
 snapshots   takes, schedules and deletes snapshots
-quotas      shares limits out among shards, watches soft ones
-all_shards  asks all shards at once
-paths       names of inodes, inodes of names
-workers     what a background job shows of itself
-ports       what the modules here ask of the Raft host and the connections
-
-member/     for every process: who it is, the map it knows, its way to the root leader
-keys/       wrapped secrets, and who may have a certificate
-commands/   an operator's commands and questions
-health/     who is down, and what the status says
-jobs/       long operations: how to write one, what runs and starts them
-placement/  where segments lie: placing, repairing, moving
-segments/   what segments hold: collecting, compacting, writing again
-checks/     whether all that is stored agrees
+quotas      divides quota limits among shards and monitors soft limits
+all_shards  calls all shards concurrently
+paths       converts between paths and inode numbers
+workers     the reported status of a background worker
+ports       the interfaces that this package needs from the Raft host
+keys/       wrapped secrets and certificate admission
+commands/   administrative commands and queries
+health/     failure detection and `cfs status`
+jobs/       the framework for long-running operations
+placement/  placement, repair and movement of fragments
+segments/   garbage collection, compaction and rewriting of segments
+checks/     consistency checks: scrub and fsck
+sites/      replication to a secondary site, failover and failback
 """

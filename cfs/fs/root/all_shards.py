@@ -1,4 +1,4 @@
-"""Asks all shards at once. What is raised is the first failure, when all have ended."""
+"""Calls all shards concurrently. The first failure is raised after all calls have finished."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from cfs.core.meta import results
 from cfs.fs.root.segments.sweep import Shards
 from cfs.net.tasks import run_all
 
-AT_ONCE = 64
+CONCURRENCY = 64
 
 
 class AllShards:
-    """The shards of this cluster; `count` says how many there are."""
+    """Runs commands on all shards of this cluster; `count` returns their number."""
 
     def __init__(self, shards: Shards, count: Callable[[], int]) -> None:
         self._shards = shards
         self._count = count
 
     async def each(self, act: Callable[[ShardId], Awaitable[Any]]) -> None:
-        """Do something with every shard."""
-        await run_all(act, map(ShardId, range(self._count())), at_once=AT_ONCE)
+        """Run `act` for every shard concurrently."""
+        await run_all(act, map(ShardId, range(self._count())), at_once=CONCURRENCY)
 
     async def command(self, command: shard_commands.Command, *, timeout_s: float) -> None:
-        """Have every shard apply a command."""
+        """Apply a command on every shard."""
         await self.each(
             lambda shard: self._shards.command(group_of(shard), command, timeout_s=timeout_s)
         )
 
     async def repeat(self, command: shard_commands.Command, *, timeout_s: float) -> None:
-        """Have every shard apply a command that does a part at a time, until nothing is left."""
+        """Repeat an incremental command on every shard until no work is left."""
 
         async def act(shard: ShardId) -> None:
             await repeat(self._shards, group_of(shard), command, timeout_s=timeout_s)
@@ -63,7 +63,7 @@ class AllShards:
         return changed
 
     async def stage(self, epoch: int, stage: Stage, *, timeout_s: float) -> None:
-        """Have every shard take part in a moment."""
+        """Run one stage of the snapshot protocol on every shard."""
         await self.each(
             lambda shard: self._shards.call(
                 group_of(shard), "meta.snapshot", TakePart(shard=shard, epoch=epoch, stage=stage),
@@ -75,7 +75,7 @@ class AllShards:
 async def repeat(
     shards: Shards, group: int, command: shard_commands.Command, *, timeout_s: float
 ) -> None:
-    """Have one shard do so."""
+    """Repeat an incremental command on one shard until no work is left."""
     left = True
     while left:
         result = await shards.command(group, command, timeout_s=timeout_s)

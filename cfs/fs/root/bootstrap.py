@@ -1,10 +1,10 @@
-"""Makes a cluster: its authority, keys and first meta node, in that node's directory.
+"""Creates a cluster's CA, keys and first metadata node in that node's directory.
 
-Nothing runs yet. The directory gets everything the first start needs: an identity, the master key,
-the first map, an administrator's identity below `admin/`, and *genesis*: the command that makes the
-cluster. `start_groups` then creates every Raft group with this node as its sole voter, and the
-first root leader (`led`) proposes genesis and removes the file: other nodes can join only after it
-was applied, so while the file is there no other replica can exist.
+Nothing runs yet. The directory receives everything that the first start needs: an identity, the
+master key, the first map, an administrator's identity under `admin/`, and *genesis*, the command
+that creates the cluster. `start_groups` then creates every Raft group with this node as its only
+voter, and the first root leader (`leadership`) proposes genesis and removes the file. Other nodes
+can join only after genesis is applied, so no other replica can exist while the file does.
 """
 
 from __future__ import annotations
@@ -39,26 +39,26 @@ FIRST_NODE = 1
 
 
 class Followed(msgspec.Struct, frozen=True, kw_only=True):
-    """What a cluster has from the site that it is made to follow."""
+    """The parameters that a new secondary site inherits from its primary."""
 
     name: str
     shard_count: int
     volume_key: bytes
     link: dict[str, bytes]
-    """This cluster's identity there; see `cfs.fs.node.site_link`."""
+    """This cluster's identity at the primary; see `cfs.fs.node.site_link`."""
     cuts: int = 0
-    """Seed of cut points there: what both store is deduplicated alike."""
+    """The primary's chunking seed, so that both sites deduplicate data identically."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What an operator decides when a cluster is made."""
+    """The operator's choices for a new cluster."""
 
     cluster: str
     node: str
     host: str
     port: int
     domain: str = ""
-    """Empty: the node's name."""
+    """The node's failure domain; its name if empty."""
     profile: Profile = Profile(2, 1)
     shard_count: int = SHARD_COUNT
     placement_count: int = PLACEMENT_COUNT
@@ -69,9 +69,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 def create_cluster(
     directory: Path, plan: Plan, *, clock: WallClock, entropy: Entropy
 ) -> Membership:
-    """Make a cluster whose first meta node lives in `directory`; durable on return.
+    """Create a cluster with its first metadata node in `directory`; durable on return.
 
-    Raises Refused when a node lives there already, Malformed when the plan cannot be.
+    Raises Refused if the directory already belongs to a node, and Malformed if the plan is invalid.
     """
     _check(plan)
     home = NodeDirectory(directory)
@@ -106,7 +106,7 @@ def create_cluster(
 
 
 def map_after(genesis: commands.CreateCluster) -> ClusterMap:
-    """Give the map that a cluster starts with."""
+    """Return the initial cluster map."""
     store = MemoryStore()
     RootMachine().apply(store, 1, commands.encode(genesis)).unwrap()
     first = read_map(store)
@@ -115,9 +115,9 @@ def map_after(genesis: commands.CreateCluster) -> ClusterMap:
 
 
 def start_groups(host: Host, home: NodeDirectory) -> None:
-    """Create the new cluster's groups that are not there yet, before the node serves.
+    """Create the missing Raft groups of a new cluster, before the node starts serving.
 
-    Does nothing on a node that did not make the cluster, or whose cluster is made.
+    Does nothing unless this node created the cluster and genesis is still pending.
     """
     data = home.genesis()
     if data is None:
@@ -131,7 +131,7 @@ def start_groups(host: Host, home: NodeDirectory) -> None:
 
 def _check(plan: Plan) -> None:
     if not plan.cluster or not plan.node or not plan.host:
-        raise Malformed("a cluster needs a name, its first node a name and an address")
+        raise Malformed("a cluster needs a name, and its first node needs a name and an address")
     if plan.domain:
         domains.check(plan.domain)
     if not 0 < plan.shard_count <= SHARD_COUNT_MAX:
@@ -140,7 +140,9 @@ def _check(plan: Plan) -> None:
         raise Malformed(f"a cluster has 1 to {PLACEMENT_COUNT_MAX} placement groups")
     data, parity = plan.profile.data, plan.profile.parity
     if data < 1 or parity < (data > 1) or plan.profile.total > 32:
-        raise Malformed(f"{data}+{parity} is no erasure profile; usual are 2+1 and 4+2")
+        raise Malformed(
+            f"{data}+{parity} is not a valid erasure profile; common profiles are 2+1 and 4+2"
+        )
 
 
 def _identity(authority: Authority, role: Role, name: str, now_ms: int) -> Identity:

@@ -1,9 +1,10 @@
-"""What the root leader runs while it leads, one term at a time.
+"""Runs the root leader's background workers, one leadership term at a time.
 
-Detection, placement, collection, compaction, jobs, snapshots, quotas.
+They handle failure detection, placement, garbage collection, compaction, jobs, snapshots and
+quotas.
 
-The first thing a new cluster's leader does is make the cluster: it proposes the genesis command
-that `bootstrap` left in the node's directory, and then removes it.
+The leader of a new cluster first creates the cluster: it proposes the genesis command that
+`bootstrap` left in the node's directory, and then removes the file.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ RETRY_S = 0.2
 
 
 class LedRoot:
-    """Follows leadership of the root group and runs its workers."""
+    """Runs the root leader's workers whenever this node leads the root group."""
 
     def __init__(
         self,
@@ -67,20 +68,20 @@ class LedRoot:
         self._placer = placer
         self._collector = collector
         self._jobs = jobs
-        self._keeper = keeper
+        self._scheduler = keeper
         self._balancer = balancer
         self._snapshots = snapshots
         self._quotas = quotas
         self._comparer = comparer
         self._compactor = compactor
         self._upgrade = upgrade
-        self._neighbour = neighbour
+        self._replication = neighbour
         self._directory = directory
         self._threads = threads
         self._worker = worker
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Lead whenever elected; for ever."""
+        """Run the workers during each term in which this node leads, until cancelled."""
         task_status.started()
         while True:
             term = await self._replica.until_led()
@@ -92,53 +93,53 @@ class LedRoot:
             self._worker.state = "idle"
 
     async def _lead(self) -> None:
-        await self._make_cluster()
-        await self._guarded(self._tell)
-        if self._neighbour is not None:
-            await self._neighbour.begin()
+        await self._create_cluster()
+        await self._guarded(self._announce_leader)
+        if self._replication is not None:
+            await self._replication.begin()
         self._detector.begin(trio.current_time())
         self._placer.begin()
-        self._keeper.begin()
+        self._scheduler.begin()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_nodes)
             nursery.start_soon(self._balancer.run)
             nursery.start_soon(self._jobs.run)
             nursery.start_soon(self._comparer.run)
             nursery.start_soon(self._upgrade.run)
-            nursery.start_soon(self._take_part)
+            nursery.start_soon(self._run_role_workers)
 
-    async def _take_part(self) -> None:
-        """Run what a site does that writes, or one that follows, and change over with its role."""
+    async def _run_role_workers(self) -> None:
+        """Run the primary's or the secondary's workers, switching when the site's role changes."""
         while True:
-            followed = sites.follows(self._replica.state)
+            primary = sites.follows(self._replica.state)
             async with trio.open_nursery() as nursery:
-                if followed and self._neighbour is not None:
-                    nursery.start_soon(self._neighbour.follower.run)
+                if primary and self._replication is not None:
+                    nursery.start_soon(self._replication.follower.run)
                 else:
                     nursery.start_soon(self._quotas.run)
-                    if self._neighbour is not None:
-                        nursery.start_soon(self._neighbour.source.watch)
+                    if self._replication is not None:
+                        nursery.start_soon(self._replication.source.watch)
                     if self._compactor is not None:
                         nursery.start_soon(self._compactor.run)
                 nursery.start_soon(self._snapshots.run)
                 nursery.start_soon(self._collector.run)
-                while sites.follows(self._replica.state) == followed:  # noqa: ASYNC110 - applied state
+                while sites.follows(self._replica.state) == primary:  # noqa: ASYNC110 - applied state
                     await trio.sleep(LOOK_S)
                 nursery.cancel_scope.cancel()
 
-    async def _tell(self) -> None:
+    async def _announce_leader(self) -> None:
         name = self._directory.membership().name
         await self._replica.propose(commands.NoteEvent(kind="leader", text=f"{name} leads the root"
                                                        " group"))  # fmt: skip
 
-    async def _make_cluster(self) -> None:
+    async def _create_cluster(self) -> None:
         genesis = await self._threads.run(self._directory.genesis)
         while genesis is not None:
             command = commands.decode(genesis)
             try:
                 await self._replica.propose(command)
             except CfsError as error:
-                self._worker.last_error = f"the cluster is not made yet: {error}"
+                self._worker.last_error = f"the cluster has not been created yet: {error}"
                 await trio.sleep(RETRY_S)
                 continue
             await self._threads.run(self._directory.remove_genesis)
@@ -146,21 +147,23 @@ class LedRoot:
             _LOG.info("cluster_made")
             return
         while records.get_counters(self._replica.state).next_node == 1:
-            self._worker.last_error = "the root group holds no cluster, and here is no genesis"
+            self._worker.last_error = (
+                "the root group holds no cluster, and this node has no genesis file"
+            )
             await trio.sleep(RETRY_S)
 
     async def _watch_nodes(self) -> None:
         self._worker.state = "watching"
         while True:
-            await self._guarded(self._look)
+            await self._guarded(self._detect_failures)
             await self._guarded(self._placer.look)
-            await self._guarded(self._keeper.look)
+            await self._guarded(self._scheduler.look)
             await trio.sleep(LOOK_S)
 
-    async def _look(self) -> None:
+    async def _detect_failures(self) -> None:
         domains_needed = self._replica.cluster().profile.total
-        known = read_settings(self._replica.state)
-        self._detector.patience(grace_s=known.grace_s, share_max=known.share_max)
+        settings = read_settings(self._replica.state)
+        self._detector.patience(grace_s=settings.grace_s, share_max=settings.share_max)
         now = trio.current_time()
         changes = self._detector.look(now, self._replica.nodes(), domains_needed)
         for change in changes:
@@ -171,7 +174,7 @@ class LedRoot:
         try:
             await action()
         except Retryable as error:
-            _LOG.debug("root_worker_again", error=str(error))  # at the next look
+            _LOG.debug("root_worker_again", error=str(error))  # retried at the next poll
         except CfsError as error:
             self._worker.last_error = str(error)
             _LOG.warning("root_worker_failed", error=str(error))

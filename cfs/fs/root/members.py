@@ -1,14 +1,14 @@
-"""Brings this node's Raft groups to what the map says; every meta node runs it.
+"""Reconciles this node's Raft groups with the cluster map; runs on every metadata node.
 
-For a group that the map gives to this node and that is not here: a passive replica, which waits
-for the group's leader to find it. For a group this node leads, one step at a time:
+If the map assigns this node a group that it lacks, the node creates a passive replica, which waits
+for the group's leader to contact it. A group that this node leads changes one step at a time:
 
-    1. new members become learners
-    2. learners that caught up become voters
-    3. once every wanted voter votes, the others leave; a leader that must leave hands over first
-    4. leadership goes to the preferred voter, when that one is up and has caught up
+1. New members become learners.
+2. Learners that have caught up become voters.
+3. Once all wanted voters vote, the others leave. A leaving leader first transfers leadership.
+4. Leadership moves to the preferred voter, if that voter is up and has caught up.
 
-A node no longer wanted is removed from the membership before its replica is dropped.
+A node is removed from a group's membership before its replica is deleted.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ _LOG = structlog.get_logger()
 
 PERIOD_S = 0.25
 STEP_S = 10.0
-"""A membership change that takes longer is abandoned and looked at anew."""
+"""Timeout after which a membership change is abandoned and planned again."""
 HANDOVER_PAUSE_S = 3.0
-"""At most one leadership transfer in so long, from this node."""
+"""Minimum interval between leadership transfers from this node."""
 HANDOVER_RETRY_S = 30.0
-"""A transfer that failed held proposals back for an election's time: not again soon."""
+"""Delay after a failed leadership transfer, which blocks proposals for an election timeout."""
 CREATES_AT_ONCE = 8
-"""Each blocks the loop for one sync of the log."""
+"""Replicas created per pass. Each blocks the event loop for one log sync."""
 CHANGES_AT_ONCE = 8
-"""Groups that change members at the same time: each may stream a snapshot."""
+"""Maximum number of concurrent membership changes; each may stream a snapshot."""
 LAG_MAX = 256
 """Entries a learner may be behind and still count as caught up."""
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """The next membership, or whom to hand leadership to."""
+    """A group's next membership, or the target of a leadership transfer."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -55,9 +55,9 @@ def next_step(
     *, me: int, config: Config, wanted: ShardPlacement, caught_up: frozenset[int],
     up: frozenset[int],
 ) -> Step | None:  # fmt: skip
-    """Decide the next step of a group that `me` leads; None when it is as wanted.
+    """Return the next step for a group that `me` leads, or None if there is nothing to do now.
 
-    `caught_up`: members that follow closely. Leadership transfers come last.
+    `caught_up` holds the members whose logs are nearly current. Leadership transfers come last.
     """
     if config.outgoing:
         return None
@@ -70,11 +70,11 @@ def next_step(
     if ready:
         return Step(voters=voters + ready, learners=tuple(n for n in learners if n not in ready))
     if not set(wanted.voters) <= set(voters):
-        return None  # some learner has not caught up: wait, nobody leaves
+        return None  # no voter leaves until every new one has caught up
     if set(voters) != set(wanted.voters) or set(learners) != set(wanted.learners):
         if me not in wanted.voters:
-            heir = next((v for v in wanted.voters if v in caught_up and v in up), 0)
-            return Step(transfer=heir) if heir else None
+            successor = next((v for v in wanted.voters if v in caught_up and v in up), 0)
+            return Step(transfer=successor) if successor else None
         return Step(voters=wanted.voters, learners=wanted.learners)
     preferred = wanted.voters[0]
     if preferred != me and preferred in up and preferred in caught_up:
@@ -83,7 +83,7 @@ def next_step(
 
 
 class Members:
-    """The reconciler."""
+    """Reconciles the membership of this node's Raft groups with the cluster map."""
 
     def __init__(self, *, node_id: int, host: Host, view: ClusterView, worker: Worker) -> None:
         self._me = node_id
@@ -94,10 +94,10 @@ class Members:
         self._refused_at: dict[int, float] = {}
         self._busy: set[int] = set()
         self._leaving = False
-        self._lacks_room = False
+        self._disk_full = False
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Reconcile until cancelled."""
+        """Reconcile group membership until cancelled."""
         async with trio.open_nursery() as nursery:
             task_status.started()
             while True:
@@ -105,22 +105,22 @@ class Members:
                 await self._remove_left()
                 for number, step in self._due():
                     self._busy.add(number)
-                    nursery.start_soon(self._take, number, step)
+                    nursery.start_soon(self._apply_step, number, step)
                 self._worker.state = f"changing {len(self._busy)} groups" if self._busy else "idle"
                 await trio.sleep(PERIOD_S)
 
     async def hand_over(self) -> None:
-        """Hand every group led here to a voter that is up and has caught up; stops reconciling."""
+        """Stop reconciling, and transfer each leadership to a running, caught-up voter."""
         self._leaving = True
         async with trio.open_nursery() as nursery:
             for number, group in list(self._host.groups.items()):
                 config: Config = group.config
                 if not group.is_leader or not group.machine.config_settled:
                     continue
-                heirs = caught_up_members(group) & self._up() & frozenset(config.voters)
-                heirs -= {self._me}
-                if heirs:
-                    nursery.start_soon(self._take, number, Step(transfer=min(heirs)))
+                successors = caught_up_members(group) & self._up() & frozenset(config.voters)
+                successors -= {self._me}
+                if successors:
+                    nursery.start_soon(self._apply_step, number, Step(transfer=min(successors)))
 
     def _up(self) -> frozenset[int]:
         return frozenset(
@@ -138,19 +138,19 @@ class Members:
                     return
                 try:
                     self._host.create(wanted.group, ())
-                except NoSpace as error:  # tried again in a moment
-                    if not self._lacks_room:
+                except NoSpace as error:  # retried in the next pass
+                    if not self._disk_full:
                         _LOG.warning("disk_full", group=wanted.group, error=str(error))
-                    self._lacks_room = True
+                    self._disk_full = True
                     return
-                self._lacks_room = False
+                self._disk_full = False
                 _LOG.info("replica_created", group=wanted.group)
                 created += 1
                 if created == CREATES_AT_ONCE:
                     return
 
     async def _remove_left(self) -> None:
-        """Drop replicas of groups that neither the map nor the group's membership gives us."""
+        """Delete replicas that neither the map nor the group's membership assigns to this node."""
         wanted = {
             g.group for g in self._view.map.groups if self._me in g.voters or self._me in g.learners
         }
@@ -196,7 +196,7 @@ class Members:
             due.append((wanted.group, step))
         return due
 
-    async def _take(self, number: int, step: Step) -> None:
+    async def _apply_step(self, number: int, step: Step) -> None:
         group: Group | None = self._host.groups.get(number)
         try:
             if group is None:
@@ -220,7 +220,7 @@ class Members:
 
 
 def caught_up_members(group: Any) -> frozenset[int]:
-    """Give the members whose log follows the leader's closely, as its machine knows."""
+    """Return the members whose logs are close to the leader's, by their match index."""
     machine = group.machine
     config: Config = machine.config
     return frozenset(

@@ -1,7 +1,8 @@
-"""A meta node's share of the root group, put together: one object to run, one table of handlers.
+"""Assembles the root group's services on a metadata node into one object and handler table.
 
-Order of a meta node's start: `bootstrap.start_groups` (first node only), the Raft host, the pool,
-the server with `handlers`, then `run`. Everything a caller outside needs is an attribute.
+A metadata node starts in this order: `bootstrap.start_groups` (first node only), the Raft host, the
+pool, the RPC server with `handlers`, then `run`. Everything that outside callers need is an
+attribute.
 """
 
 from __future__ import annotations
@@ -91,7 +92,7 @@ class Shards(status.Shards, sweep.Shards, Protocol):
 
 
 class RootOffice:
-    """The root service, the leader's workers and the members' reconciler of one meta node."""
+    """The root service, leader workers and membership reconciler of one metadata node."""
 
     def __init__(
         self,
@@ -115,7 +116,7 @@ class RootOffice:
     ) -> None:
         node_id, name = member.node_id, member.name
         self.workers = {n: Worker(n, name) for n in WORKERS}
-        """More workers of this process may be added; they show in the status while it leads."""
+        """The workers shown in the status while this node leads; callers may add more."""
         self.replica = RootReplica(host, view, now_ms=lambda: clock.time_ns() // 1_000_000)
         self.detector = Detector(limits)
         self.vault = Vault(home.master_key(), entropy)
@@ -124,11 +125,11 @@ class RootOffice:
         self.jobs = Jobs(
             node=name, replica=self.replica, clock=clock, busy=self.detector.clients_queue
         )
-        """Long operations: register kinds before `run`; see `cfs.fs.root.jobs.jobs`."""
-        insight = self._looking(view, calls, shards, clock, scrub_days)
+        """The job runner. Register kinds before `run`; see `cfs.fs.root.jobs.jobs`."""
+        insight = self._build_checks(view, calls, shards, clock, scrub_days)
         fragments = Fragments(view=view, calls=calls, unreferred=sweep_of_shards.unreferred)
         mover = Mover(replica=self.replica, fragments=fragments)
-        keeper = self._keeper(mover, clock)
+        keeper = self._build_scheduler(mover, clock)
         plans = Plans(replica=self.replica, mover=mover, detector=self.detector, threads=threads)
         redundancy = self._redundancy(mover, fragments, keeper, plans, threads)
         if data is not None:
@@ -138,24 +139,24 @@ class RootOffice:
         self.snapshots = Snapshots(
             replica=self.replica, shards=all_shards, worker=self.workers["snapshots"],
         )  # fmt: skip
-        quotas = self._limiting(view, shards, clock)
-        self._trees = self._taking(connect)
+        quotas = self._build_quotas(view, shards, clock)
+        self._trees = self._build_tree_jobs(connect)
         compactor = self._compactor(shards, data, sweep_of_shards)
         resolve = Paths(view=view, shards=shards).resolve
         self.status = self._status(node_id, view, shards, outgrown)
-        self._neighbour = self._beside(links, shards, all_shards, data, resolve)
+        self._replication = self._build_replication(links, shards, all_shards, data, resolve)
         self._upgrade = Upgrade(self.replica, self.status.nodes)
-        self._led = LedRoot(
+        self._leadership = LedRoot(
             replica=self.replica, detector=self.detector, collector=self.collector,
             placer=Placer(self.replica, self.workers["placement"], threads), jobs=self.jobs,
             keeper=keeper, balancer=Balancer(replica=self.replica, plans=plans, keeper=keeper),
             comparer=self._comparer, compactor=compactor, snapshots=self.snapshots, quotas=quotas,
-            upgrade=self._upgrade, neighbour=self._neighbour, directory=home, threads=threads,
+            upgrade=self._upgrade, neighbour=self._replication, directory=home, threads=threads,
             worker=self.workers["nodes"],
         )  # fmt: skip
         self._members = Members(node_id=node_id, host=host, view=view,
                                 worker=self.workers["members"])  # fmt: skip
-        self._master = self._keys(home, node_id, calls, entropy, threads)
+        self._master = self._build_master_key(home, node_id, calls, entropy, threads)
         if data is not None:
             self._register_resealer(shards, data, threads)
         self.admin = self._admin(clock, entropy, redundancy, plans, insight)
@@ -173,20 +174,20 @@ class RootOffice:
             **self._master.handlers,
             **self._quota_commands.handlers,
             **(self._trees.handlers if self._trees is not None else {}),
-            **(self._neighbour.handlers if self._neighbour is not None else {}),
+            **(self._replication.handlers if self._replication is not None else {}),
         }
 
-    def _keys(
+    def _build_master_key(
         self, home: NodeDirectory, node_id: int, calls: Calls, entropy: Entropy, threads: Threads
     ) -> MasterKey:
-        made = MasterKey(
+        master = MasterKey(
             home=home, node_id=node_id, replica=self.replica, vault=self.vault, calls=calls,
             entropy=entropy, threads=threads,
         )  # fmt: skip
-        self.jobs.register(made.kind)
-        return made
+        self.jobs.register(master.kind)
+        return master
 
-    def _beside(
+    def _build_replication(
         self, links: Links | None, shards: Shards, all_shards: AllShards, data: DataPath | None,
         resolve: Callable[[str], Awaitable[int]],
     ) -> Neighbour | None:  # fmt: skip
@@ -195,14 +196,14 @@ class RootOffice:
         return Neighbour(
             replica=self.replica, shards=shards, all_shards=all_shards, snapshots=self.snapshots,
             vault=self.vault, data=data, links=links, worker=self.workers["site"],
-            client=self._trees.client, room=self._room, jobs=self.jobs, resolve=resolve,
+            client=self._trees.client, room=self._capacity, jobs=self.jobs, resolve=resolve,
             observed=self.status.observed,
         )  # fmt: skip
 
-    def _room(self) -> int | None:
-        """Say how many bytes of data can be here; None: not all storage nodes said so yet.
+    def _capacity(self) -> int | None:
+        """Return this site's data capacity in bytes; None until all storage nodes report.
 
-        What is here counts, too: as a rule it is what another site has.
+        Stored data counts as capacity too, because it is normally a copy of the other site's data.
         """
         nodes = [record.node for record in self.replica.nodes()]
         stores = [n.node_id for n in nodes if (n.role, n.state) == (Role.STORAGE, NodeState.IN)]
@@ -224,10 +225,10 @@ class RootOffice:
             outgrown=outgrown,
         )
 
-    def _looking(
+    def _build_checks(
         self, view: ClusterView, calls: Calls, shards: Shards, clock: WallClock, scrub_days: float
     ) -> Insight:
-        """Register the jobs that look for what is wrong; give what answers operators."""
+        """Register scrub and fsck, and return the handler of read-only admin queries."""
         replicas = Replicas(view=view, calls=calls)
         self._comparer = Comparer(
             replica=self.replica, view=view, replicas=replicas, clock=clock,
@@ -257,18 +258,18 @@ class RootOffice:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run everything until cancelled."""
+        """Run the root group's services until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._trees is not None:
                 self._trees.begin(nursery)
             await nursery.start(self.replica.run)
-            await nursery.start(self._led.run)
+            await nursery.start(self._leadership.run)
             await nursery.start(self._members.run)
             nursery.start_soon(self._master.run)
             task_status.started()
 
     async def hand_over(self) -> None:
-        """Give every leadership away, before a planned stop: nobody waits for an election."""
+        """Transfer all leaderships before a planned stop, so that no election delays clients."""
         await self._members.hand_over()
 
     def _admin(
@@ -295,14 +296,14 @@ class RootOffice:
                 **S3Commands(
                     replica=self.replica, vault=self.vault, clock=clock, entropy=entropy
                 ).table,
-                **(self._neighbour.table if self._neighbour is not None else {}),
+                **(self._replication.table if self._replication is not None else {}),
             },
         )
-        if self._neighbour is not None:
-            self._neighbour.admin = admin
+        if self._replication is not None:
+            self._replication.admin = admin
         return admin
 
-    def _keeper(self, mover: Mover, clock: WallClock) -> Keeper:
+    def _build_scheduler(self, mover: Mover, clock: WallClock) -> Keeper:
         return Keeper(
             replica=self.replica,
             jobs=self.jobs,
@@ -362,11 +363,11 @@ class RootOffice:
             sweep=sweep_of_shards,
             worker=self.workers["collector"],
             nearly_full=self._nearly_full,
-            held=self._relinks,
+            held=self._collection_suspended,
         )
 
-    def _relinks(self) -> bool:
-        arriving = self._neighbour is not None and self._neighbour.arriving
+    def _collection_suspended(self) -> bool:
+        arriving = self._replication is not None and self._replication.arriving
         return arriving or relinker.under_way(self.jobs.active)
 
     def _compactor(
@@ -384,7 +385,7 @@ class RootOffice:
             worker=self.workers["compactor"],
             busy=self.detector.clients_queue,
             nearly_full=self._nearly_full,
-            held=lambda: self._relinks() or bool(self.jobs.active("reencode")),
+            held=lambda: self._collection_suspended() or bool(self.jobs.active("reencode")),
         )
 
     def _rechunker(self, shards: Shards) -> Rechunker | None:
@@ -396,7 +397,7 @@ class RootOffice:
 
         return Rechunker(client=self._trees.client, shards=shards, look_at=look_at)
 
-    def _limiting(self, view: ClusterView, shards: Shards, clock: WallClock) -> Quotas:
+    def _build_quotas(self, view: ClusterView, shards: Shards, clock: WallClock) -> Quotas:
         quotas = Quotas(
             replica=self.replica, view=view, shards=shards, clock=clock,
             hold_still=self.snapshots.hold_still, worker=self.workers["quotas"],
@@ -408,7 +409,7 @@ class RootOffice:
         )  # fmt: skip
         return quotas
 
-    def _taking(self, connect: Connect | None) -> TreeJobs | None:
+    def _build_tree_jobs(self, connect: Connect | None) -> TreeJobs | None:
         if connect is None:
             return None
         trees = TreeJobs(

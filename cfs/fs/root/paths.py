@@ -1,7 +1,7 @@
-"""Names of inodes and inodes of names, across shards, for what is shown to operators.
+"""Converts between paths and inode numbers across shards, for display to operators.
 
-Not coherent with what clients are about to do, and not meant to be: a path is where something was
-a moment ago. A directory remembers its parent; a file is searched for.
+The results are deliberately not coherent with clients' pending operations, so a path may be
+slightly stale. A directory records its parent; a file has to be searched for.
 """
 
 from __future__ import annotations
@@ -20,98 +20,99 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.segments.sweep import Shards
 from cfs.net.tasks import run_all
 
-ASK_S = 5.0
-AT_ONCE = 16
+CALL_TIMEOUT_S = 5.0
+CONCURRENCY = 16
 DEPTH_MAX = 256
 PAGES_MAX = 250
-"""A million entries of a shard."""
+"""Pages searched per shard: one million directory entries."""
 
 
 class Paths:
-    """Asks the shards."""
+    """Resolves paths and inode numbers by querying the shards."""
 
     def __init__(self, *, view: ClusterView, shards: Shards) -> None:
         self._view = view
         self._shards = shards
 
     async def resolve(self, path: str, *, top: int = ROOT_INO, snapshot: int = 0) -> int:
-        """Give the inode at a path below a directory, as a snapshot shows it (0: now).
+        """Return the inode at a path below `top`, in `snapshot` or (if 0) in the live tree.
 
         Raises NotFound.
         """
         ino = int(top)
-        for word in [w for w in path.split("/") if w]:
-            if word == "..":
-                raise Malformed(f"{path}: a path without '..', please")
-            if word == ".":
+        for component in [w for w in path.split("/") if w]:
+            if component == "..":
+                raise Malformed(f"{path}: the path must not contain '..'")
+            if component == ".":
                 continue
             shard = shard_of(Ino(ino))
-            name = word.encode(errors="surrogateescape")
+            name = component.encode(errors="surrogateescape")
             request = meta.Lookup(
                 shard=shard, session=0, parent=ino, name=name, lease=False, snapshot=snapshot
             )
             reply = await self._shards.call(
-                group_of(shard), "meta.lookup", request, timeout_s=ASK_S
+                group_of(shard), "meta.lookup", request, timeout_s=CALL_TIMEOUT_S
             )
             if reply.entry is None:
-                raise NotFound(f"{path}: there is no '{word}' in the file system")
+                raise NotFound(f"{path}: there is no '{component}' in the file system")
             ino = reply.entry.ino
         return ino
 
     async def path_of(self, ino: int) -> str:
-        """Name a directory."""
-        words: list[str] = []
+        """Return the path of a directory."""
+        components: list[str] = []
         try:
             parent = 0 if ino == ROOT_INO else (await self.attributes(ino)).parent
-            while ino != ROOT_INO and len(words) < DEPTH_MAX:
+            while ino != ROOT_INO and len(components) < DEPTH_MAX:
                 named = await self._name(parent, ino)
                 if not named.name:
                     return f"inode {ino}"
-                words.append(named.name.decode(errors="backslashreplace"))
+                components.append(named.name.decode(errors="backslashreplace"))
                 ino, parent = parent, named.parent
         except CfsError as error:
             return f"inode {ino} ({error})"
-        return "/" + "/".join(reversed(words))
+        return "/" + "/".join(reversed(components))
 
-    async def paths_of(self, known: Mapping[int, str]) -> dict[int, str]:
-        """Name directories that were at these paths once; quick for those that still are.
+    async def paths_of(self, last_paths: Mapping[int, str]) -> dict[int, str]:
+        """Return the current paths of directories, given their last known paths.
 
-        A name is found by looking it up, an inode's name only by reading its whole directory.
+        This is fast for directories that have not moved: checking a path takes a lookup, whereas
+        finding an inode's name means reading its entire parent directory.
         """
         paths: dict[int, str] = {}
-        above = {path.rpartition("/")[0]: 0 for path in known.values()}
+        above = {path.rpartition("/")[0]: 0 for path in last_paths.values()}
 
         async def enter(path: str) -> None:
             with suppress(CfsError):
                 above[path] = await self.resolve(path)
 
         async def find(ino: int) -> None:
-            path, _, name = known[ino].rpartition("/")
+            path, _, name = last_paths[ino].rpartition("/")
             with suppress(CfsError):
                 if above[path] and name and await self.resolve(name, top=above[path]) == ino:
-                    plain = known[ino].encode(errors="surrogateescape")
+                    plain = last_paths[ino].encode(errors="surrogateescape")
                     paths[ino] = plain.decode(errors="backslashreplace")
                     return
             paths[ino] = await self.path_of(ino)
 
-        await run_all(enter, list(above), at_once=AT_ONCE)
-        await run_all(find, known, at_once=AT_ONCE)
+        await run_all(enter, list(above), at_once=CONCURRENCY)
+        await run_all(find, last_paths, at_once=CONCURRENCY)
         return paths
 
     async def at_risk(self, segment: bytes, limit: int) -> list[int]:
-        """Give inodes of files that refer to a segment."""
-        found: list[int] = []
+        """Return the inodes of files that refer to a segment."""
+        inos: list[int] = []
         for shard in range(self._view.map.shard_count):
-            query = queries.Referrers(segment=segment, limit=limit - len(found))
-            found += queries.decode_inos(await self._query(shard, query))
-            if len(found) >= limit:
+            query = queries.Referrers(segment=segment, limit=limit - len(inos))
+            inos += queries.decode_inos(await self._query(shard, query))
+            if len(inos) >= limit:
                 break
-        return found
+        return inos
 
     async def names(self, inos: Iterable[int]) -> dict[int, str]:
-        """Give a path of each inode, or what is known of it.
+        """Return a path for each inode, or a description if none is found.
 
-        Files are searched for, first where they were made, `PAGES_MAX` pages of a shard at most.
+        The search starts in the inodes' own shards and reads at most `PAGES_MAX` pages per shard.
         """
         wanted = set(inos)
         paths: dict[int, str] = {}
@@ -123,23 +124,25 @@ class Paths:
                 if not wanted:
                     return paths
                 query = queries.Names(inos=tuple(wanted), after=after)
-                found = queries.decode_found(await self._query(shard, query))
-                for ino, parent, name in found.names:
+                page = queries.decode_found(await self._query(shard, query))
+                for ino, parent, name in page.names:
                     above = await self.path_of(parent)
                     paths[ino] = above.rstrip("/") + "/" + name.decode(errors="backslashreplace")
                     wanted.discard(ino)
-                after = found.after
+                after = page.after
                 if not after:
                     break
         return paths | {i: f"inode {i} (find MOUNT -inum {i})" for i in wanted}
 
     async def attributes(self, ino: int, snapshot: int = 0) -> meta.Attr:
-        """Give an inode's attributes."""
+        """Return an inode's attributes."""
         shard = shard_of(Ino(ino))
         reply: Any = await self._shards.call(
-            group_of(shard), "meta.getattr",
-            meta.GetAttr(shard=shard, session=0, ino=ino, snapshot=snapshot), timeout_s=ASK_S,
-        )  # fmt: skip
+            group_of(shard),
+            "meta.getattr",
+            meta.GetAttr(shard=shard, session=0, ino=ino, snapshot=snapshot),
+            timeout_s=CALL_TIMEOUT_S,
+        )
         attr: meta.Attr = reply.attr
         return attr
 
@@ -151,11 +154,11 @@ class Paths:
     async def _query(self, shard: int, query: queries.Query) -> bytes:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
-        reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+        reply = await self._shards.call(group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S)
         answer: bytes = reply.result
         return answer
 
 
 def is_directory(attr: meta.Attr) -> bool:
-    """Tell whether attributes are a directory's."""
+    """Return whether the attributes belong to a directory."""
     return stat.S_ISDIR(attr.mode)

@@ -1,7 +1,7 @@
-"""What this package asks of the Raft host and of the connection pool.
+"""The interfaces that this package needs from the Raft host.
 
-The real ones are in `fs.meta.replicas.host` and `net.pool`. Only what is called here is named here;
-tests supply their own.
+`cfs.fs.meta.replicas.host` implements them. They declare only the members that this package uses,
+so that tests can supply small fakes.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from cfs.core.raft.message import Config
 
 
 class Machine(Protocol):
-    """The visible side of a replica's Raft machine."""
+    """The read-only view of a replica's Raft state machine."""
 
     @property
     def config(self) -> Config:
-        """The membership in force."""
+        """The current Raft membership."""
         ...
 
     @property
     def config_settled(self) -> bool:
-        """It is committed and not joint."""
+        """Whether the membership is committed and not in joint consensus."""
         ...
 
     @property
@@ -32,7 +32,7 @@ class Machine(Protocol):
         ...
 
     def match(self, peer: int) -> int:
-        """Up to where a peer holds the log durably, as the leader knows."""
+        """Return the highest log index that the leader knows to be durable on a peer."""
         ...
 
 
@@ -41,42 +41,42 @@ class Group(Protocol):
 
     @property
     def machine(self) -> Machine:
-        """Its machine."""
+        """The replica's Raft state machine."""
         ...
 
     @property
     def is_leader(self) -> bool:
-        """This replica leads."""
+        """Whether this replica is the leader."""
         ...
 
     @property
     def ready(self) -> bool:
-        """It leads and has applied an entry of its own term."""
+        """Whether this replica leads and has applied an entry of its own term."""
         ...
 
     @property
     def leader(self) -> int | None:
-        """Who leads, as far as this replica knows."""
+        """The leader's node id, as far as this replica knows."""
         ...
 
     @property
     def term(self) -> int:
-        """The term."""
+        """The current Raft term."""
         ...
 
     @property
     def role(self) -> str:
-        """Leader, follower, candidate or learner."""
+        """The Raft role: leader, follower, candidate or learner."""
         ...
 
     @property
     def applied(self) -> int:
-        """Index applied."""
+        """The last applied log index."""
         ...
 
     @property
     def commit(self) -> int:
-        """Index known committed."""
+        """The highest log index known to be committed."""
         ...
 
     @property
@@ -86,7 +86,7 @@ class Group(Protocol):
 
     @property
     def config(self) -> Config:
-        """The membership in force."""
+        """The current Raft membership."""
         ...
 
     @property
@@ -96,27 +96,27 @@ class Group(Protocol):
 
     @property
     def level(self) -> int:
-        """What may be proposed; see `cfs.core.levels`."""
+        """The feature level, which limits the commands allowed; see `cfs.core.levels`."""
         ...
 
     async def rise(self, level: int) -> None:
-        """Have the group be at this level, at least. NotLeader, Unavailable."""
+        """Raise the group to at least this feature level. Raises NotLeader, Unavailable."""
         ...
 
     async def propose(self, data: bytes) -> tuple[int, Any]:
-        """Replicate a command; give (index, result) once applied. NotLeader, Unavailable."""
+        """Replicate and apply a command; return (index, result). Raises NotLeader, Unavailable."""
         ...
 
     async def read_barrier(self) -> int:
-        """Return (the applied index) when `state` is linearizable. NotLeader, Unavailable."""
+        """Return the applied index once `state` is linearizable. Raises NotLeader, Unavailable."""
         ...
 
     async def change_config(self, voters: tuple[int, ...], learners: tuple[int, ...]) -> None:
-        """Change the membership. NotLeader, Unavailable."""
+        """Change the membership. Raises NotLeader, Unavailable."""
         ...
 
     async def transfer(self, peer: int) -> None:
-        """Hand leadership to a voter."""
+        """Transfer leadership to a voter."""
         ...
 
 
@@ -125,20 +125,20 @@ class Host(Protocol):
 
     @property
     def groups(self) -> Mapping[int, Any]:
-        """Replicas by group."""
+        """This node's replicas, by group number."""
         ...
 
     @property
     def room(self) -> Any:
-        """The room on this node's disk: `lacks` says what waits for some."""
+        """The free-space monitor of this node's metadata disk."""
         ...
 
     def create(self, group: int, voters: tuple[int, ...]) -> Any:
-        """Make a replica, durably; with no voters it waits for a leader to find it."""
+        """Create a replica durably. Without voters, it waits for a leader to contact it."""
         ...
 
     async def remove(self, group: int) -> None:
-        """Forget a replica and its state."""
+        """Delete a replica and its state."""
         ...
 
 

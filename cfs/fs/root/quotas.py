@@ -1,10 +1,11 @@
-"""Shares quotas out among shards, watches soft limits: a worker of the root leader.
+"""The root leader's worker that divides quotas among shards and monitors soft limits.
 
-A limit comes into force while every shard is held still (as for a snapshot): then no client holds
-bytes back, and whoever begins to write again hears of the limit with its lease. From then on each
-shard has its *cap*, and what it may use is decided there alone; a shard that wants more asks here
-(`make_room`), and caps move: lowered first, then raised, so that together they never pass the
-limit. What is in flight of an earlier root leader is refused by its term.
+A limit takes effect while every shard is frozen, as for a snapshot. At that point no client has
+dirty data, and a client that starts writing again learns of the limit with its lease. From then on
+each shard has a *cap*, which it enforces locally. A shard that needs more asks this worker
+(`make_room`), which moves caps between shards. Caps are lowered first and raised afterwards, so
+their sum never exceeds the limit. In-flight commands of an earlier root leader are rejected by
+their term.
 """
 
 from __future__ import annotations
@@ -39,18 +40,18 @@ _LOG = structlog.get_logger()
 LOOK_S = 1.0
 ASK_S = 8.0
 SHARDS_AT_ONCE = 64
-STILL_BASE = 1 << 40
-"""Above every snapshot's epoch: what shards are held still for is told apart by that number."""
+FREEZE_ID_BASE = 1 << 40
+"""Base of the freeze ids used for quotas; above every snapshot epoch, so they never collide."""
 
-HoldStill = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
+WhileFrozen = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
 
 
 class Quotas:
-    """The quotas' worker."""
+    """Divides quota limits into per-shard caps and monitors soft limits."""
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, shards: Shards, clock: WallClock,
-        hold_still: HoldStill, worker: Worker,
+        hold_still: WhileFrozen, worker: Worker,
     ) -> None:  # fmt: skip
         self._replica = replica
         self._view = view
@@ -59,22 +60,22 @@ class Quotas:
         self._hold_still = hold_still
         self._worker = worker
         self._sharing = trio.Lock()
-        self._in_force: dict[Domain, tuple[int, int]] = {}
+        self._enforced: dict[Domain, tuple[int, int]] = {}
 
     # --- records
 
     async def put(self, record: QuotaRecord, **changes: Any) -> QuotaRecord:
-        """Change a record (`version` 0: make it); give it as it is then."""
+        """Update a quota record, or create it if `version` is 0; return the stored record."""
         record = msgspec.structs.replace(record, **changes)
         await self._replica.propose(PutQuota(record=record, was=record.version))
         return quotas.require(self._replica.state, record.domain)
 
-    # --- in and out of force
+    # --- enforcement
 
     async def enforce(self, record: QuotaRecord) -> QuotaRecord:
-        """Bring a quota that is being limited into force. Raises Retryable."""
+        """Start enforcing a quota that is in the LIMITING phase. Raises Retryable."""
         version = get_counters(self._replica.state).quota_version
-        epoch = STILL_BASE + version
+        epoch = FREEZE_ID_BASE + version
         limits = quotas.limits(record, self._now_ms())
 
         async def set_caps() -> None:
@@ -90,33 +91,34 @@ class Quotas:
         return await self.put(record, phase=QuotaPhase.ACTIVE)
 
     async def lift(self, domain: Domain) -> None:
-        """Take a domain's caps away."""
+        """Remove a quota domain's caps from all shards."""
         async with self._sharing:
             version = get_counters(self._replica.state).quota_version
             cap = Cap(domain=domain, bytes=UNLIMITED, inodes=UNLIMITED)
             await self._set(domain, [cap] * self._count, version=version)
 
     async def make_room(self, request: MakeRoom) -> bool:
-        """Move caps to a shard that wants more; tell whether it has all of it."""
-        made = True
+        """Move quota to a shard that needs more; return whether its whole request was met."""
+        granted = True
         for want in request.wants:
             async with self._sharing:
                 record = quotas.find(self._replica.state, want.domain)
                 if record is None or record.phase in {QuotaPhase.MARKING, QuotaPhase.CLEARING}:
                     continue
                 if record.phase == QuotaPhase.LIMITING:
-                    raise Unavailable(f"the quota of {record.name} is just being set")
-                if not await self._has_room(record, want):
-                    made = False  # seen without an entry in any log: who is refused may ask often
+                    raise Unavailable(f"the quota of {record.name} is being set")
+                if not await self._fits(record, want):
+                    # decided without a log entry, since a refused client may retry often
+                    granted = False
                     continue
                 rows = await self._share(record, request.shard, want)
-                made = made and _suffices(rows[request.shard], want)
-        return made
+                granted = granted and _suffices(rows[request.shard], want)
+        return granted
 
-    async def _has_room(self, record: QuotaRecord, want: Want) -> bool:
+    async def _fits(self, record: QuotaRecord, want: Want) -> bool:
         taken = inodes = 0
         query = totals.UsageOf(domains=(record.domain,))
-        for answer in await self._ask(query, totals.UsageRows):
+        for answer in await self._query_all(query, totals.UsageRows):
             taken += answer.rows[0].bytes + answer.rows[0].held
             inodes += answer.rows[0].inodes
         limits = quotas.limits(record, self._now_ms())
@@ -125,7 +127,7 @@ class Quotas:
         )
 
     async def renew(self, record: QuotaRecord) -> None:
-        """Share a quota out anew, as after a change of its limits."""
+        """Redistribute a quota among the shards, for example after its limits change."""
         async with self._sharing:
             await self._share(record, -1, None)
 
@@ -154,27 +156,28 @@ class Quotas:
             Cap(domain=domain, bytes=b, inodes=i) for b, i in zip(by_bytes, by_inodes, strict=True)
         ]
         rows = await self._set(domain, caps, known=rows)
-        self._in_force[domain] = limits  # only now: what failed half-way is shared out again
+        # set last, so that a partial failure is redistributed again
+        self._enforced[domain] = limits
         return rows
 
-    # --- what is used
+    # --- usage
 
     async def used(self, domains: Sequence[Domain]) -> dict[Domain, tuple[int, int, int]]:
-        """Give bytes and inodes that domains use in all shards, and bytes promised to writers."""
-        found = dict.fromkeys(domains, (0, 0, 0))
+        """Return each domain's total bytes, inodes and bytes reserved for writers."""
+        usage = dict.fromkeys(domains, (0, 0, 0))
         query = totals.UsageOf(domains=tuple(domains))
-        for answer in await self._ask(query, totals.UsageRows):
-            add_up(found, answer.rows)
-        return found
+        for answer in await self._query_all(query, totals.UsageRows):
+            add_up(usage, answer.rows)
+        return usage
 
     # --- the worker
 
     async def run(self) -> None:
-        """Watch soft limits until cancelled."""
-        self._in_force.clear()
+        """Monitor soft limits until cancelled."""
+        self._enforced.clear()
         while True:
             try:
-                await self._look()
+                await self._check_soft_limits()
                 self._worker.last_error = ""
             except CfsError as error:
                 self._worker.last_error = str(error)
@@ -182,7 +185,7 @@ class Quotas:
                     _LOG.warning("quotas_failed", error=str(error))
             await trio.sleep(LOOK_S)
 
-    async def _look(self) -> None:
+    async def _check_soft_limits(self) -> None:
         active = [r for r in quotas.read_all(self._replica.state) if r.phase == QuotaPhase.ACTIVE]
         self._worker.state = "watching" if active else "idle"
         soft = [r for r in active if (r.bytes_soft, r.inodes_soft) != (UNLIMITED, UNLIMITED)]
@@ -195,10 +198,10 @@ class Quotas:
             if after != record:
                 after = await self.put(after)
                 _LOG.info("quota_soft", of=record.name, over=bool(after.bytes_over_ms))
-            if quotas.limits(after, now_ms) != self._in_force.get(record.domain):
+            if quotas.limits(after, now_ms) != self._enforced.get(record.domain):
                 await self.renew(after)
 
-    # --- asking shards
+    # --- shard calls
 
     @property
     def _count(self) -> int:
@@ -208,15 +211,15 @@ class Quotas:
         self, domain: Domain, caps: Sequence[Cap], *, version: int = 0, epoch: int = 0,
         known: Sequence[CappedRow] = (),
     ) -> Sequence[CappedRow]:  # fmt: skip
-        """Set one domain's caps in all shards; give what is so then, by shard.
+        """Set one domain's caps in all shards; return each shard's resulting usage and caps.
 
-        Shards where they are as they shall be by what is `known` are not asked.
+        Shards whose `known` caps are already correct are skipped.
         """
         rows = {n: row for n, row in enumerate(known) if _as_wanted(row, caps[n])}
         base = get_counters(self._replica.state).quota_base
         term = base + self._replica.require().term
 
-        async def one(shard: int) -> None:
+        async def call_shard(shard: int) -> None:
             if shard in rows:
                 return
             command = shard_commands.SetCaps(
@@ -226,53 +229,53 @@ class Quotas:
             try:
                 result = await self._shards.command(group, command, timeout_s=ASK_S)
             except Refused as error:
-                await self._outdo(error, term - base)
+                await self._raise_term(error, term - base)
                 raise
             assert isinstance(result, Capped)
             assert result.rows[0].domain == domain
             rows[shard] = result.rows[0]
 
-        await self._everywhere(one)
+        await self._for_all_shards(call_shard)
         return [rows[shard] for shard in range(self._count)]
 
-    async def _outdo(self, error: Refused, term: int) -> None:
-        """After a restore shards may remember a later term than this leader's: go beyond it.
+    async def _raise_term(self, error: Refused, term: int) -> None:
+        """Raise the quota term above a later one that shards may remember after a restore.
 
-        That this can be proposed proves that there is no later leader.
+        A successful proposal proves that no later leader exists.
         """
         later = error.detail.get("quota_term")
         if later is not None:
             await self._replica.propose(quotas.RaiseTerm(base=later + 1 - term))
-            raise Unavailable("shards knew a later leader; try again") from error
+            raise Unavailable("the shards had seen a later leader term; try again") from error
 
-    async def _ask(self, query: queries.Query, kind: type[Any]) -> list[Any]:
+    async def _query_all(self, query: queries.Query, kind: type[Any]) -> list[Any]:
         answers: dict[int, Any] = {}
 
-        async def one(shard: int) -> None:
+        async def call_shard(shard: int) -> None:
             answers[shard] = await self.ask(shard, query, kind)
 
-        await self._everywhere(one)
+        await self._for_all_shards(call_shard)
         return [answers[shard] for shard in range(self._count)]
 
     async def ask(self, shard: int, query: queries.Query, kind: type[Any]) -> Any:
-        """Have a shard answer a question."""
+        """Run a read-only query on a shard and decode the reply."""
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
         reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
         return msgspec.msgpack.decode(reply.result, type=kind)
 
-    async def _everywhere(self, ask: Callable[[int], Awaitable[None]]) -> None:
-        await run_all(ask, range(self._count), at_once=SHARDS_AT_ONCE)
+    async def _for_all_shards(self, call: Callable[[int], Awaitable[None]]) -> None:
+        await run_all(call, range(self._count), at_once=SHARDS_AT_ONCE)
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
 
 
-def add_up(found: dict[Domain, tuple[int, int, int]], rows: Sequence[totals.UsageRow]) -> None:
-    """Add what a shard tells of domains: bytes, inodes, bytes promised to writers."""
+def add_up(usage: dict[Domain, tuple[int, int, int]], rows: Sequence[totals.UsageRow]) -> None:
+    """Add one shard's bytes, inodes and reserved bytes to the totals of each domain."""
     for row in rows:
-        count, inodes, held = found.get(row.domain, (0, 0, 0))
-        found[row.domain] = count + row.bytes, inodes + row.inodes, held + row.held
+        count, inodes, held = usage.get(row.domain, (0, 0, 0))
+        usage[row.domain] = count + row.bytes, inodes + row.inodes, held + row.held
 
 
 def _caps(
@@ -290,7 +293,7 @@ def _as_wanted(row: CappedRow, cap: Cap) -> bool:
 
 
 def _lower(before: int, wanted: int) -> int:
-    """Give a cap that is not above what is in force."""
+    """Return the lower of two caps, treating UNLIMITED as the highest."""
     if UNLIMITED in {before, wanted}:
         return wanted if before == UNLIMITED else before
     return min(before, wanted)

@@ -1,7 +1,7 @@
-"""This node's replica of the root group: proposing to it, reading it, the map it has applied.
+"""This node's replica of the root group: proposals, reads and the applied cluster map.
 
-A node may hold no replica (more than five meta nodes): then every use raises NotLeader and the
-view learns maps from others.
+With more than five metadata nodes, a node may hold no replica. Then every use raises NotLeader, and
+the view fetches maps from other nodes.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ POLL_S = 0.2
 
 
 class RootReplica:
-    """The root group as this node has it."""
+    """Access to this node's replica of the root group."""
 
     def __init__(
         self, host: Host, view: ClusterView, *, now_ms: Callable[[], int] = lambda: 0
@@ -38,8 +38,10 @@ class RootReplica:
         self._view = view
         self._seen_index = -1
         self.judging = trio.Lock()
-        """Held while certificates are looked up and then recorded or revoked: who is revoked while
-        it renews would keep what it gets."""
+        """The lock held while certificates are looked up and then recorded or revoked.
+
+        Without it, a member revoked during its renewal would keep the new certificate.
+        """
 
     @property
     def group(self) -> Group | None:
@@ -49,21 +51,21 @@ class RootReplica:
 
     @property
     def leads(self) -> bool:
-        """This node leads the root group and may act for it."""
+        """Whether this node leads the root group and is ready to serve."""
         group = self.group
         return group is not None and group.is_leader and group.ready
 
     @property
     def leader(self) -> int | None:
-        """Who leads, as far as this node knows."""
+        """The root leader's node id, as far as this node knows."""
         group = self.group
         leader = group.leader if group is not None else None
         return leader if leader is not None else self._view.root_leader
 
     def require(self, *, made: bool = True) -> Group:
-        """Give the replica; raises NotLeader unless it leads, Unavailable when it cannot act yet.
+        """Return the replica. Raises NotLeader unless it leads, Unavailable if it is not ready.
 
-        `made`: the cluster must have been made; only the command that makes it does without.
+        With `made`, the cluster must already exist; only the command that creates it waives that.
         """
         group = self.group
         if group is None or not group.is_leader:
@@ -71,7 +73,7 @@ class RootReplica:
         if not group.ready:
             raise Unavailable("the root leader has only just been elected")
         if made and group.state.get(records.CLUSTER_KEY) is None:
-            raise Unavailable("the cluster is being made")
+            raise Unavailable("the cluster is being created")
         return group
 
     @property
@@ -83,16 +85,16 @@ class RootReplica:
         return group.state
 
     async def read(self) -> Reader:
-        """Give the state once it is linearizable. Raises NotLeader, Unavailable."""
+        """Return the state after a read barrier. Raises NotLeader, Unavailable."""
         group = self.require()
         await group.read_barrier()
         return group.state
 
     async def propose(self, command: AnyCommand) -> int:
-        """Have the group apply a command; give its number.
+        """Replicate and apply a command, and return its integer result.
 
-        Raises the refusal, NotLeader, or Unavailable (the outcome is unknown). The map that
-        follows from it is in the view on return.
+        Raises the state machine's refusal, NotLeader, or Unavailable (the outcome is unknown). On
+        return, the view holds the resulting map.
         """
         group = self.require(made=not isinstance(command, commands.CreateCluster))
         if getattr(command, "now_ms", None) == 0:
@@ -104,32 +106,32 @@ class RootReplica:
         return result.unwrap()
 
     async def settle(self) -> None:
-        """Return once all that was proposed before is applied, or never will be; as `propose`."""
+        """Wait until every earlier proposal is applied or lost. Raises as `propose` does."""
         await self.propose(commands.SetStates(changes=()))
 
     def cluster(self) -> ClusterRecord:
-        """Read the cluster's record. Raises Unavailable before it is there."""
+        """Read the cluster record. Raises Unavailable before the cluster is created."""
         record = records.get(self.state, ClusterRecord, records.CLUSTER_KEY)
         if record is None:
-            raise Unavailable("the cluster is being made")
+            raise Unavailable("the cluster is being created")
         return record
 
     def degraded(self) -> int:
-        """Give the epoch since which segments may have another form than the profile's; or 0."""
+        """Return the epoch since which segments may not match the erasure profile, or 0."""
         return degraded_since(self.state)
 
     def nodes(self) -> list[NodeRecord]:
-        """Read every node."""
+        """Return all node records."""
         return records.get_all(self.state, NodeRecord, records.NODE_PREFIX)
 
     def now_ms(self) -> int:
-        """Give the wall clock that commands are stamped with."""
+        """Return the wall-clock time with which commands are stamped."""
         return self._now_ms()
 
     # --- the map
 
     def sync(self) -> None:
-        """Offer the view what was applied, if it is newer. One small read when nothing is."""
+        """Pass the applied map to the view if it is newer; otherwise this costs one read."""
         group = self.group
         if group is None or group.applied == self._seen_index:
             return
@@ -141,15 +143,15 @@ class RootReplica:
         self._view.offer(newer, leader)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the view as new as the applied state; for ever."""
+        """Keep the view in sync with the applied state, until cancelled."""
         task_status.started()
         while True:
             self.sync()
             await trio.sleep(POLL_S)
 
     async def until_led(self) -> int:
-        """Wait until this node leads and is ready; give the term."""
-        while not self.leads:  # noqa: ASYNC110 - three fields of another's object
+        """Wait until this node leads and is ready; return the term."""
+        while not self.leads:  # noqa: ASYNC110 - polls fields of another object
             await trio.sleep(POLL_S / 2)
         group = self.group
         assert group is not None

@@ -1,8 +1,8 @@
-"""Answers `root.*` methods; `office` joins those of jobs, quotas, trees and the master key.
+"""Handles the `root.*` RPC methods; `server` adds those for jobs, quotas and the master key.
 
-`root.map` is answered by any meta node from what it has applied; everything else by the leader
-of the root group, others raise NotLeader. What an answer depends on is linearizable: read behind
-a barrier or proposed.
+Any metadata node serves `root.map` from its applied state. The other methods are served by the root
+leader, and other nodes raise NotLeader. Replies are linearizable: they depend only on reads after a
+barrier or on proposals.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ from cfs.net.rpc import Context, Handler
 
 _CLIENT_NAME_MAX = 256
 INTERIM_S = 300
-"""Long enough to be renewed with it; a revocation that comes meanwhile does not know of it."""
+"""Lifetime of an interim certificate: enough for a renewal, but short as revocations miss it."""
 _WAITING_MAX = 100
-"""Members waiting to be readmitted that are remembered: an administrator names them soon."""
+"""Maximum number of members remembered as waiting for `cfs node readmit`."""
 
 
 Number = Callable[[int, str, str], int]
-"""Makes a member's session number of a count, its role and its name: `SessionNumbers.make`."""
+"""Derives a session number from a counter, a role and a name; see `SessionNumbers`."""
 
 
 def count_alone(count: int, _role: str, _name: str) -> int:
-    """Make a number that shows nothing of its member."""
+    """Return the counter as the session number, without binding it to a member."""
     return count
 
 
 class RootService:
-    """The handlers, wired."""
+    """The handlers of the `root.*` RPC methods."""
 
     def __init__(
         self,
@@ -71,9 +71,10 @@ class RootService:
         number: Number = count_alone,
         session_key: bytes = b"",
     ) -> None:
-        """`repairer` gives the storage node that was asked to repair a segment, or 0.
+        """Build the handler table.
 
-        `session_key` is what session numbers are made with: new metadata nodes are told.
+        `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
+        session numbers, and is sent to new metadata nodes.
         """
         self._session_key = session_key
         self._replica = replica
@@ -86,7 +87,7 @@ class RootService:
         self._admin_commands = admin
         self._clock = clock
         self._joining = trio.Lock()
-        """Held while a name is looked at and taken."""
+        """The lock held while a member name is checked and claimed."""
         self._forgotten: dict[tuple[str, str], Subject] = {}
         admin.add(api.Readmit, self._readmit)
         self.handlers: Mapping[str, Handler] = {
@@ -130,8 +131,8 @@ class RootService:
         self, context: Context, request: root.GetVolumeKeys, _payload: Any
     ) -> root.GetVolumeKeysReply:
         state = await self._replica.read()
-        asks = request.access and context.peer.role != Role.READER
-        access = read_access(self._vault, state) if asks else None
+        wants_access = request.access and context.peer.role != Role.READER
+        access = read_access(self._vault, state) if wants_access else None
         return root.GetVolumeKeysReply(
             keys=self._vault.volume_keys(state), access=access, cuts=self._vault.cuts(state)
         )
@@ -140,14 +141,17 @@ class RootService:
         state = await self._replica.read()
         token = records.get(state, TokenRecord, records.TOKEN_PREFIX + request.token_id)
         if token is None or token.serial != context.peer.serial:
-            raise Refused("this token is unknown or expired: make a new one with cfs node token")
+            raise Refused("this token is unknown or expired: create a new one with cfs node token")
         version = self._replica.cluster().authority
         certificate, digest, subject = self._issue(request.csr, request.role, request.name)
         now_ms = self._now_ms()
         if token.expires_ms < now_ms:
             raise Refused(
-                f"this token has expired: it was good until {moment(token.expires_ms)}, and the "
-                f"cluster's clock says {moment(now_ms)}; make a new one with cfs node token",
+                (
+                    "this token has expired: it was valid until "
+                    f"{moment(token.expires_ms)}, and the cluster's clock says "
+                    f"{moment(now_ms)}; create a new one with cfs node token"
+                ),
                 now_ms=now_ms,
             )
         check_token(state, request.token_id, request.role, digest, now_ms)
@@ -174,15 +178,15 @@ class RootService:
         return self._enrolled(certificate, node_id, secrets, version)
 
     async def _admit(self, command: commands.Admit, *, again: bool) -> int:
-        """Admit a member under a free name; `again`: it did not hear that it was admitted."""
+        """Admit a member under a free name. `again` marks a retry after a lost reply."""
         state = await self._replica.read()
         if again:
             standing.check_again(state, command.role, command.name)
             return await self._replica.propose(command)
-        left = standing.claim_name(state, command.role, command.name, command.now_ms)
+        superseded = standing.claim_name(state, command.role, command.name, command.now_ms)
         node_id = await self._replica.propose(command)
-        if left:
-            await self._replica.propose(commands.RevokeCertificates(serials=left))
+        if superseded:
+            await self._replica.propose(commands.RevokeCertificates(serials=superseded))
         return node_id
 
     async def _renew(
@@ -190,7 +194,7 @@ class RootService:
     ) -> root.EnrolReply:
         peer, now_ms = context.peer, self._now_ms()
         if request.interim and not self._replica.leads:
-            return await self._lend(peer, request.csr, now_ms)
+            return await self._issue_interim(peer, request.csr, now_ms)
         async with self._replica.judging:
             return await self._renewed(peer, request, now_ms)
 
@@ -210,7 +214,7 @@ class RootService:
             raise
         if request.administrator:
             if role != Role.META:
-                raise Refused("only a metadata node may have an administrator's certificate made")
+                raise Refused("only a metadata node may request an administrator's certificate")
             role, name, node_id = Role.ADMIN.value, request.administrator, 0
         else:
             node_id = standing.node_of(state, peer.serial) or self._node_id(role, name)
@@ -218,7 +222,7 @@ class RootService:
         certificate, _digest, subject = self._issue(request.csr, role, name)
         await self._record(subject, node_id)
         if standing.is_revoked(self._replica.state, peer.serial):
-            # While this was under way: what it was given goes with what it had.
+            # The peer was revoked during this renewal, so its new certificate is revoked too.
             await self._replica.propose(commands.RevokeCertificates(serials=(subject.serial,)))
             raise Refused(f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked")
         return self._enrolled(certificate, node_id, {}, version)
@@ -228,13 +232,13 @@ class RootService:
     ) -> root.WebCertificate:
         authority = self._vault.authority(await self._replica.read())
         now_s = self._now_ms() // 1000
-        made = authority.issue_web(request.csr, names=request.names, now_s=now_s)
-        return root.WebCertificate(certificate=made)
+        certificate = authority.issue_web(request.csr, names=request.names, now_s=now_s)
+        return root.WebCertificate(certificate=certificate)
 
-    async def _lend(self, peer: Any, csr: bytes, now_ms: int) -> root.EnrolReply:
-        """Give a certificate with which the leader, of an older version, renews its holder.
+    async def _issue_interim(self, peer: Any, csr: bytes, now_ms: int) -> root.EnrolReply:
+        """Issue an interim certificate with which the peer can renew at an older leader.
 
-        It is on no record and gone in minutes. Raises Refused for who must not be renewed.
+        It is not recorded and expires in minutes. Raises Refused if the peer must not be renewed.
         """
         await self._view.refresh()
         standing.check_renewal(self._replica.state, peer, now_ms)
@@ -245,24 +249,24 @@ class RootService:
         return self._enrolled(certificate, 0, {}, version)
 
     async def _readmit(self, request: api.Readmit, _by: str) -> api.Readmitted:
-        """Put a certificate on record again that an older version has forgotten."""
+        """Restore the record of a certificate that an older version has deleted."""
         name, role = request.name, request.role
         subject = self._forgotten.pop((role, name), None)
         if subject is None:
             raise NotFound(
-                f"no {role} named {name} has asked to come back since this root leader took over: "
-                "start it, then try again"
+                f"no {role} named {name} has tried to rejoin since this root leader was "
+                "elected: start it, then try again"
             )
         await self._record(subject, self._node_id(role, name))
         return api.Readmitted(serial=f"{subject.serial:x}")
 
     def _node_id(self, role: str, name: str) -> int:
-        """Find a node; 0 for who is none. Of two by this name the later one: the other is out."""
+        """Return a node's id, or 0. For a reused name this is the newer node; the other is out."""
         nodes = [r.node for r in self._replica.nodes()]
         return max((n.node_id for n in nodes if (n.role, n.name) == (role, name)), default=0)
 
     async def _record(self, subject: Subject, node_id: int) -> None:
-        """Remember a certificate, and those that ended for as long as their holders may return."""
+        """Record a certificate, retaining expired ones for as long as their holders may return."""
         await self._replica.propose(
             commands.IssueCertificate(
                 serial=subject.serial,
@@ -317,9 +321,9 @@ class RootService:
     def _issue(
         self, csr: bytes, role: str, name: str, valid_s: int = LEAF_VALID_S
     ) -> tuple[bytes, bytes, Subject]:
-        """Sign; give the certificate (PEM), the digest of its key, and its subject."""
+        """Sign a CSR; return the certificate (PEM), the digest of its key and its subject."""
         if role not in tuple(Role) or role == Role.ENROL:
-            raise Refused(f"nobody can have the role {role!r}")
+            raise Refused(f"no certificate can be issued for the role {role!r}")
         authority = self._vault.authority(self._replica.state)
         now_s = self._clock.time_ns() // 1_000_000_000
         certificate = authority.issue(csr, role=role, name=name, now_s=now_s, valid_s=valid_s)
@@ -328,10 +332,10 @@ class RootService:
     def _enrolled(
         self, certificate: bytes, node_id: int, secrets: dict[str, bytes], version: int
     ) -> root.EnrolReply:
-        """Answer with the bundle the certificate belongs to; raises Unavailable if it changed."""
+        """Build the enrolment reply. Raises Unavailable if the CA has changed since signing."""
         cluster = self._replica.cluster()
         if cluster.authority != version:
-            raise Unavailable("the certificate authority changed meanwhile: ask again")
+            raise Unavailable("the certificate authority changed meanwhile: try again")
         return root.EnrolReply(
             certificate=certificate,
             ca_bundle=cluster.ca_bundle,
@@ -346,7 +350,7 @@ class RootService:
 
 
 def key_digest(certificate: bytes) -> bytes:
-    """Give the SHA-256 of a certificate's public key: the same for every request by that key."""
+    """Return the SHA-256 of a certificate's public key, which is stable across reissues."""
     public = x509.load_pem_x509_certificate(certificate).public_key()
     encoded = public.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(encoded).digest()

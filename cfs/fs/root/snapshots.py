@@ -1,13 +1,13 @@
-"""Takes, schedules and deletes snapshots, and sets the trash; a worker of the root leader.
+"""The root leader's worker that takes, schedules and deletes snapshots and sets up the trash.
 
-Taking one: the root group gives it an epoch; every shard is frozen (`cfs.fs.meta.shard.freezer`);
-when all are, nothing changes anywhere, and every shard marks; all thaw; the root group calls it
-ready. Whatever fails on the way, the snapshot is given up: shards are told to drop the epoch, which
-also keeps a late mark out. One that was being taken when the leader changed is given up by the
-next.
+To take a snapshot, the root group assigns an epoch and every shard is frozen
+(`cfs.fs.meta.shard.freezer`). Once all are frozen, nothing changes anywhere, and every shard marks
+the epoch. Then all thaw, and the root group records the snapshot as ready. After any failure the
+snapshot is abandoned: the shards drop the epoch, which also makes them reject a late mark. A new
+leader abandons any snapshot that its predecessor was taking.
 
-Local snapshots are taken in the same way, and in every role of the site. At a secondary they are
-taken between two switches of the recovery point, and the worker leaves everything else alone.
+Local snapshots are taken in the same way, in every role of the site. At a secondary they are taken
+between two switches of the recovery point, and the worker does nothing else.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _LOG = structlog.get_logger()
 
 ATTEMPTS = 3
 STAGE_S = 20.0
-"""Longer than a shard stays frozen: its own refusal is clearer than a deadline here."""
+"""Timeout of a snapshot stage; longer than a shard's freeze, whose own error is clearer."""
 THAW_S = 3.0
 DROP_S = 15.0
 LOOK_S = 5.0
@@ -46,7 +46,7 @@ REMEMBER_PAUSE_S = 0.05
 
 
 class Snapshots:
-    """The snapshots' worker."""
+    """Takes, schedules and deletes snapshots on the root leader."""
 
     def __init__(self, *, replica: RootReplica, shards: AllShards, worker: Worker) -> None:
         self._replica = replica
@@ -54,14 +54,14 @@ class Snapshots:
         self._worker = worker
         self._wake = trio.Event()
         self._taking = trio.Lock()
-        self._mine: set[int] = set()
+        self._in_progress: set[int] = set()
         self.read_by: Callable[[int], int] = lambda _epoch: 0
-        """Gives the number of a job that reads a snapshot: it is kept until then."""
+        """Returns the number of a job that reads a snapshot and so blocks its deletion, or 0."""
 
     async def take(
         self, name: str, *, scope: int, path: str, schedule: str = "", local: bool = False
     ) -> Snapshot:
-        """Take a snapshot; it can be looked at on return. Raises Refused, Retryable."""
+        """Take a snapshot, which is readable on return. Raises Refused, Retryable."""
         snapshots.check_name(name)
         if local:
             self.require_local()
@@ -75,7 +75,7 @@ class Snapshots:
                     now_ms=self._replica.now_ms(),
                 )
                 epoch = await self._replica.propose(begin)
-                self._mine.add(epoch)
+                self._in_progress.add(epoch)
                 started = trio.current_time()
                 try:
                     await self._attempt(epoch)
@@ -92,16 +92,18 @@ class Snapshots:
                     _LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
                     return self.find(name, local=local)
                 finally:
-                    self._mine.discard(epoch)
+                    self._in_progress.discard(epoch)
                 await trio.sleep(RETRY_S)
         raise AssertionError
 
     def require_local(self) -> None:
         """Raise Refused below the feature level of local snapshots."""
-        what = "a local snapshot"
+        feature = "a local snapshot"
         if primary := sites.follows(self._replica.state):
-            what = f"{self._replica.cluster().name} follows {primary}; {what} of its own"
-        levels.require(levels.SITE_CONTROLS, self._replica.require().level, what)
+            feature = (
+                f"{self._replica.cluster().name} is a secondary of {primary}; {feature} of its own"
+            )
+        levels.require(levels.SITE_CONTROLS, self._replica.require().level, feature)
 
     @asynccontextmanager
     async def excluded(self) -> AsyncIterator[None]:
@@ -125,18 +127,18 @@ class Snapshots:
         raise Unavailable("this site is switching to a new recovery point; see cfs site status")
 
     async def delete(self, name: str, *, local: bool = False) -> None:
-        """Delete a snapshot: it is out of sight on return. Raises NotFound, Refused."""
-        found = self.find(name, local=local)
-        job = self.read_by(found.epoch)
+        """Delete a snapshot, which is hidden on return. Raises NotFound, Refused."""
+        snapshot = self.find(name, local=local)
+        job = self.read_by(snapshot.epoch)
         if job:
             raise Refused(
                 f"job {job} reads {name}: wait, or end it with cfs admin job cancel {job}"
             )
-        await self._replica.propose(commands.DeleteSnapshot(epoch=found.epoch))
+        await self._replica.propose(commands.DeleteSnapshot(epoch=snapshot.epoch))
         self._wake.set()
 
     async def tell_trash(self) -> None:
-        """Tell every shard how long what is removed stays, if one may not know."""
+        """Send the trash retention period to every shard, unless all have it already."""
         record = snapshots.trash(self._replica.state)
         if record.told:
             return
@@ -144,14 +146,14 @@ class Snapshots:
         await self._replica.propose(commands.KeepTrash(keep_s=record.keep_s, told=True))
 
     def find(self, name: str, *, local: bool = False) -> Snapshot:
-        """Give a snapshot by its name. Raises NotFound."""
-        for one in snapshots.ready(self._replica.state, local=local):
-            if one.name == name:
-                return one
+        """Return the snapshot with this name. Raises NotFound."""
+        for snapshot in snapshots.ready(self._replica.state, local=local):
+            if snapshot.name == name:
+                return snapshot
         raise NotFound(f"there is no snapshot {name!r}; see cfs snapshot list")
 
     async def run(self) -> None:
-        """Take what is due, delete what is not kept, until cancelled."""
+        """Take scheduled snapshots and delete expired ones, until cancelled."""
         while True:
             self._wake = trio.Event()
             pause_s = LOOK_S
@@ -182,7 +184,7 @@ class Snapshots:
         state = self._replica.state
         for record in snapshots.read_snapshots(state, local=local):
             epoch = record.snapshot.epoch
-            if record.phase == SnapshotPhase.TAKING and epoch not in self._mine:
+            if record.phase == SnapshotPhase.TAKING and epoch not in self._in_progress:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
         for old in snapshots.expired(state, local=local):
             if self.read_by(old.epoch):
@@ -196,16 +198,16 @@ class Snapshots:
         site = sites.read_site(state)
         if site is not None and _awaits_full_copy(site):
             return
-        for one, period in snapshots.due(state, self._replica.now_ms(), local=local):
+        for schedule, period in snapshots.due(state, self._replica.now_ms(), local=local):
             self._worker.state = "taking"
-            await self._take_due(one, period, local=local)
+            await self._take_due(schedule, period, local=local)
 
-    async def _take_due(self, one: ScheduleRecord, period: str, *, local: bool) -> None:
+    async def _take_due(self, schedule: ScheduleRecord, period: str, *, local: bool) -> None:
         stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self._replica.now_ms() // 1000))
-        place = "" if one.scope == ROOT_INO else f"-{one.scope:x}"
-        self._worker.progress = name = f"{'local-' if local else ''}{period}{place}-{stamp}"
-        tag = snapshots.tag(period, one.scope)
-        await self.take(name, scope=one.scope, path=one.path, schedule=tag, local=local)
+        suffix = "" if schedule.scope == ROOT_INO else f"-{schedule.scope:x}"
+        self._worker.progress = name = f"{'local-' if local else ''}{period}{suffix}-{stamp}"
+        tag = snapshots.tag(period, schedule.scope)
+        await self.take(name, scope=schedule.scope, path=schedule.path, schedule=tag, local=local)
 
     async def _drop(self, epoch: int) -> None:
         if is_local(epoch):
@@ -224,9 +226,9 @@ class Snapshots:
             await self._thaw(epoch)
 
     async def remember(self, number: int) -> None:
-        """Mark a moment of all shards for another site; writers wait some milliseconds.
+        """Mark a recovery point in all shards, blocking writers for a few milliseconds.
 
-        Raises Refused when a shard does not come to rest, Retryable.
+        Raises Refused if a shard does not quiesce, or Retryable.
         """
         async with self._taking:
             for attempt in range(REMEMBER_ATTEMPTS):
@@ -246,13 +248,13 @@ class Snapshots:
                 await trio.sleep(REMEMBER_PAUSE_S * (attempt + 1))
 
     async def remember_held(self, number: int) -> None:
-        """Mark a moment while every shard is held under this number."""
+        """Mark a recovery point while every shard is already frozen under this number."""
         await self._all.stage(number, Stage.REMEMBER, timeout_s=STAGE_S)
 
     async def hold_still(self, epoch: int, act: Callable[[], Awaitable[None]]) -> None:
-        """Do something while every shard is held still; `epoch` is no snapshot's.
+        """Run `act` while every shard is frozen. `epoch` must not belong to a snapshot.
 
-        Raises what it raises, and Refused, Retryable when shards do not come to rest.
+        Raises the errors of `act`, and Refused or Retryable if the shards do not quiesce.
         """
         async with self._taking:
             try:
@@ -265,7 +267,7 @@ class Snapshots:
         with trio.CancelScope(shield=True):
             try:
                 await self._all.stage(epoch, Stage.THAW, timeout_s=THAW_S)
-            except CfsError as error:  # they thaw by themselves
+            except CfsError as error:  # the shards also thaw on a timeout
                 _LOG.info("thaw_failed", epoch=epoch, error=str(error))
 
 

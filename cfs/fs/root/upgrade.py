@@ -1,9 +1,9 @@
-"""Raises the cluster's level once everybody's software runs at a higher one.
+"""Raises the cluster's feature level once all members support a higher one.
 
-Nothing here is undone: from then on older software is refused. So an operator says when, and until
-then going back is starting the old software again. The order: the root group, then the map
-(`SetLevel`), then the shards, each by its leader, and every process that sees the map marks its
-directory (`directory`). Each step is taken up by whoever leads next.
+This is irreversible, because older software is refused afterwards. So an operator decides when, and
+until then a rollback is simply a restart of the old software. The order is: the root group, then
+the map (`SetLevel`), then each shard through its leader. Every process that sees the new map marks
+its directory (`cfs.fs.membership.directory`). A new leader resumes any unfinished step.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ LOOK_S = 1.0
 HEARD_S = 3.0
 QUIET_MS = 86_400_000
 MOUNTS_MAX = 8
-"""Mounts with older software that a metadata node names in a heartbeat."""
+"""Maximum number of outdated mounts that a metadata node names in a heartbeat."""
 
 
 def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
-    """Judge the last heartbeats."""
+    """Return the upgrade status according to the nodes' last heartbeats."""
     newest = levels.newest()
     older: list[str] = []
-    away: list[str] = []
+    offline: list[str] = []
     behind: list[str] = []
     mounts: dict[str, None] = {}
     for node in nodes:
@@ -44,7 +44,7 @@ def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
             continue
         beat = node.heartbeat
         if beat is None or node.seen_ms_ago is None or node.seen_ms_ago > HEARD_S * 1000:
-            away.append(node.name)
+            offline.append(node.name)
             continue
         if beat.newest < newest:
             older.append(node.name)
@@ -52,54 +52,57 @@ def standing(level: int, nodes: Iterable[NodeStatus]) -> Standing:
             behind.append(node.name)
         mounts |= dict.fromkeys(beat.older_mounts)
     return Standing(
-        level=level, newest=newest, older=tuple(older), away=tuple(away), mounts=tuple(mounts),
+        level=level, newest=newest, older=tuple(older), away=tuple(offline), mounts=tuple(mounts),
         behind=tuple(behind),
     )  # fmt: skip
 
 
-def open_ends(known: Standing, *, age_ms: int) -> tuple[Problem, ...]:
-    """Say what of an upgrade is still open, in a cluster of this age.
+def open_ends(status: Standing, *, age_ms: int) -> tuple[Problem, ...]:
+    """Report the unfinished steps of an upgrade.
 
-    One that was made today has no older software to wait for, and nobody to tell so.
+    A cluster less than a day old has not been upgraded, so it gets no reminder to raise its level.
     """
-    if known.behind:
-        names = ", ".join(known.behind)
-        said = f"{names}: not at the cluster's level {known.level} yet: wait a moment"
-        return (Problem(kinds.LEVEL_BEHIND, said),)
-    if _may_finish(known) and age_ms > QUIET_MS:
-        open_end = (
-            f"the cluster is at level {known.level}, where older software can take part, and every "
-            f"node runs at {known.newest}: when you will not go back, cfs admin upgrade finish"
+    if status.behind:
+        names = ", ".join(status.behind)
+        message = (
+            f"{names}: not at the cluster's feature level {status.level} yet: wait a few seconds"
         )
-        return (Problem(kinds.UPGRADE_OPEN, open_end),)
+        return (Problem(kinds.LEVEL_BEHIND, message),)
+    if _may_finish(status) and age_ms > QUIET_MS:
+        reminder = (
+            f"the cluster is at feature level {status.level}, which allows older "
+            f"software, and every node supports level {status.newest}: once you no "
+            "longer need to roll back, run cfs admin upgrade finish"
+        )
+        return (Problem(kinds.UPGRADE_OPEN, reminder),)
     return ()
 
 
-def _may_finish(known: Standing) -> bool:
-    """Tell whether everybody runs at a higher level than the cluster is at."""
-    return known.level < known.newest and not (known.older or known.away or known.mounts)
+def _may_finish(status: Standing) -> bool:
+    """Return whether all members support a higher feature level than the cluster uses."""
+    return status.level < status.newest and not (status.older or status.away or status.mounts)
 
 
-def obstacles(known: Standing, *, shut_out: bool) -> tuple[str, ...]:
-    """Say why the level cannot be raised now, and what to do."""
-    found: list[str] = []
-    if known.older:
-        found.append(f"{', '.join(known.older)}: older software runs there: upgrade it")
-    if known.away:
-        found.append(
-            f"{', '.join(known.away)}: not heard of, so nobody knows what runs there: start it, or "
-            "forget it once it is out: cfs admin node remove"
+def obstacles(status: Standing, *, shut_out: bool) -> tuple[str, ...]:
+    """Return the reasons why the feature level cannot be raised now, each with its remedy."""
+    reasons: list[str] = []
+    if status.older:
+        reasons.append(f"{', '.join(status.older)}: older software runs there: upgrade it")
+    if status.away:
+        reasons.append(
+            f"{', '.join(status.away)}: no recent heartbeat, so its version is unknown: "
+            "start it, or remove it once it is out: cfs admin node remove"
         )
-    if known.mounts and not shut_out:
-        found.append(
-            f"mounts with older software: {', '.join(known.mounts)}: cfs remount DIR there, or "
-            "--shut-out: they are refused from then on"
+    if status.mounts and not shut_out:
+        reasons.append(
+            f"mounts with older software: {', '.join(status.mounts)}: run cfs remount "
+            "DIR there, or use --shut-out to evict them"
         )
-    return tuple(found)
+    return tuple(reasons)
 
 
 class Upgrade:
-    """The root leader's part."""
+    """Handles the upgrade commands on the root leader."""
 
     def __init__(self, replica: RootReplica, nodes: Callable[[], Iterable[NodeStatus]]) -> None:
         self._replica = replica
@@ -110,15 +113,15 @@ class Upgrade:
         }
 
     def standing(self) -> Standing:
-        """Judge how things are now."""
+        """Return the current upgrade status."""
         return standing(records.get_counters(self._replica.state).level, self._nodes())
 
     async def run(self) -> None:
-        """Finish what an earlier leader began: the root group is raised, and the map is not."""
+        """Raise the map's feature level if an earlier leader raised only the root group's."""
         while True:
             group = self._replica.group
             if group is not None and records.get_counters(group.state).level < group.level:
-                with suppress(Retryable):  # at the next look
+                with suppress(Retryable):  # retried at the next poll
                     await self._replica.propose(commands.SetLevel(level=group.level))
             await trio.sleep(LOOK_S)
 
@@ -126,10 +129,10 @@ class Upgrade:
         return self.standing()
 
     async def _finish(self, request: admin.UpgradeFinish, _by: str) -> Standing:
-        known = self.standing()
-        if known.level < known.newest:
-            if found := obstacles(known, shut_out=request.shut_out):
-                raise Refused("; ".join(found), obstacles=list(found))
-            await self._replica.require().rise(known.newest)
-            await self._replica.propose(commands.SetLevel(level=known.newest))
+        status = self.standing()
+        if status.level < status.newest:
+            if reasons := obstacles(status, shut_out=request.shut_out):
+                raise Refused("; ".join(reasons), obstacles=list(reasons))
+            await self._replica.require().rise(status.newest)
+            await self._replica.propose(commands.SetLevel(level=status.newest))
         return self.standing()

@@ -1,4 +1,4 @@
-"""What a background job shows of itself: name, state, progress, last error."""
+"""The reported status of a background worker: name, state, progress and last error."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from cfs.core.api.root import WorkerStatus
 
 
 class Worker:
-    """A job's face; the job itself sets the fields."""
+    """The status fields of a background worker, which the worker itself updates."""
 
     def __init__(self, name: str, node: str) -> None:
         self.name = name
@@ -16,7 +16,7 @@ class Worker:
         self.last_error = ""
 
     def status(self) -> WorkerStatus:
-        """Give what to show."""
+        """Return the worker's current status for display."""
         return WorkerStatus(
             name=self.name,
             node=self.node,

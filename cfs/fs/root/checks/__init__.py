@@ -1,10 +1,10 @@
-"""Whether all that is stored agrees.
+"""Consistency checks of stored data and metadata.
 
-scrub      the job that has everything verified
-stripes    walks all segments, has each proved
+scrub      the job that verifies all stored data
+stripes    walks all segments and verifies each stripe
 replicas   compares metadata replicas
-comparer   has that done on a schedule
-fsck       the job that has the namespace checked
-tallies    what names say of inodes, added up
-ancestry   whether directories lead to the root
+comparer   runs the replica comparison on a schedule
+fsck       the job that checks the namespace
+tallies    counts the directory entries of each inode
+ancestry   checks that directories are connected to the root
 """

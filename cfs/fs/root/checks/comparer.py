@@ -1,11 +1,12 @@
-"""Has metadata replicas compared on a schedule: a worker of the root leader.
+"""The root leader's worker that compares metadata replicas on a schedule.
 
-Every `PASS_S` the replicas of all groups say their digests at an applied index that they share: who
-applied something else is found within the hour. In turn, so that each group has it once in half of
-`scrub_days`, they also read all that they have on disk, and their logs. Whose turn it is follows
-from the date alone, so it does not matter how often the leader changes.
+Every `PASS_S`, the replicas of all groups report their digests at a common applied index, so a
+diverged replica is found within an hour. The groups also take turns reading their entire on-disk
+state and logs, each once in half of `scrub_days`. The schedule depends only on the date, so leader
+changes do not affect it.
 
-Who differs from a majority is rebuilt from its peers (`replicas`); what was found is remembered.
+A replica that differs from a majority is rebuilt from its peers (`replicas`), and the findings are
+recorded.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ _LOG = structlog.get_logger()
 
 PASS_S = 3600.0
 FIRST_S = 300.0
-"""A new leader's first pass: elections are over then, and nodes are back."""
+"""Delay before a new leader's first pass, to let elections finish and nodes return."""
 DAY_S = 86_400.0
 
 
 class Comparer:
-    """The worker."""
+    """Compares the replicas of all metadata groups periodically."""
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, replicas: Replicas, clock: WallClock,
@@ -42,11 +43,11 @@ class Comparer:
         self._clock = clock
         self._worker = worker
         self._period_s = days * DAY_S / 2
-        self._turn: int | None = None
+        self._last_slot: int | None = None
 
     async def run(self) -> None:
-        """Compare until cancelled."""
-        self._turn = None
+        """Compare replicas periodically until cancelled."""
+        self._last_slot = None
         pause_s = min(FIRST_S, self._slice_s())
         while True:
             self._worker.state = "idle"
@@ -63,7 +64,7 @@ class Comparer:
             self._worker.progress = ""
 
     async def look(self) -> None:
-        """Compare all groups once; those whose turn came since the last time on disk too."""
+        """Compare all groups once, including the on-disk state of those that are due."""
         groups = self._view.map.groups
         due = self._due(len(groups))
         logs: set[int] = set()
@@ -79,15 +80,15 @@ class Comparer:
                 logs.update(group.voters)
             if verdict.findings:
                 now_ms = self._clock.time_ns() // 1_000_000
-                found = tuple(verdict.findings)
-                await self._replica.propose(commands.NoteFindings(findings=found, now_ms=now_ms))
+                findings = tuple(verdict.findings)
+                await self._replica.propose(commands.NoteFindings(findings=findings, now_ms=now_ms))
 
     def _due(self, count: int) -> set[int]:
-        turn = int(self._clock.time_ns() / 1e9 / self._slice_s())
-        before = turn - 1 if self._turn is None else self._turn
-        self._turn = turn
-        return {at % count for at in range(max(before, turn - count) + 1, turn + 1)}
+        slot = int(self._clock.time_ns() / 1e9 / self._slice_s())
+        before = slot - 1 if self._last_slot is None else self._last_slot
+        self._last_slot = slot
+        return {at % count for at in range(max(before, slot - count) + 1, slot + 1)}
 
     def _slice_s(self) -> float:
-        """Give how long a group's turn is."""
+        """Return the length of one group's time slot in seconds."""
         return self._period_s / max(1, len(self._view.map.groups))

@@ -1,18 +1,18 @@
-"""The job `fsck`: does the namespace agree with itself, across all shards.
+"""The `fsck` job, which checks the consistency of the namespace across all shards.
 
-    spec    repair
-    result  findings, mended, inodes, names
+    spec    `repair`
+    result  `findings`, `mended`, `inodes`, `names`
 
-One look goes through all names and then all inodes of every shard, once each. What the names say is
-kept in order beside it (`tallies`). While clients work the looks of two moments may disagree, so
-what seems wrong is looked at again after `AGAIN_S`, in a look over just those inodes, and counts
-only when it is just as wrong.
+A scan reads all directory entries and then all inodes of every shard, once each. The entry counts
+are kept sorted by inode (`tallies`). While clients are active, reads at different times may
+disagree. So suspect inodes are scanned again after `AGAIN_S`, and a fault counts only if it is
+unchanged.
 
-Found: names without an inode, or of another kind; inodes that no name leads to; wrong link counts
-and directory sizes; removed inodes that are not reclaimed; extents that do not tile a file, or are
-not counted; directories that do not lead to the root; shard totals; what quotas count. Repaired:
-counts, names that lead nowhere, removed inodes. The rest needs a person: nothing is ever deleted to
-make counts agree.
+Detected: entries whose inode is missing or of another type; inodes without an entry; wrong link
+counts and directory sizes; unlinked inodes that are not being reclaimed; extents that do not tile a
+file or are not counted; directories disconnected from the root; wrong shard totals and quota usage.
+Repaired: counts, dangling entries and unlinked inodes. The rest needs an operator, because nothing
+is ever deleted to make counts agree.
 """
 
 from __future__ import annotations
@@ -43,32 +43,32 @@ from cfs.net.ports import WallClock
 
 SUSPECTS_MAX = 1000
 AGAIN_S = 2.0
-ASK_S = 10.0
+CALL_TIMEOUT_S = 10.0
 RETRY_S = 0.5
 PATIENCE_S = 120.0
-"""A look over everything takes hours: it does not end because one shard had no leader for long."""
+"""How long a query is retried, so that a leaderless shard does not abort hours of scanning."""
 
 Miscounted = Callable[[int], Awaitable[str | None]]
-"""Says what a shard's quotas count wrongly: `quota_commands.QuotaCommands.miscounted`."""
+"""Describes the errors in a shard's quota usage; see `QuotaCommands.miscounted`."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One thing that is wrong with an inode; equal when it is just as wrong again."""
+    """One inconsistency of an inode. Faults compare equal if a rescan finds the same values."""
 
     ino: int
     what: str
     detail: str
-    mend: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | None = None
+    fix: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | None = None
 
 
 class Look(msgspec.Struct):
-    """What one look found, and went through."""
+    """The faults and totals of one scan."""
 
     faults: list[Fault] = []
     inodes: int = 0
     names: int = 0
     busy: list[int] = []
-    """Shards that clients changed too often for their quotas to be counted."""
+    """Shards that changed too often for their quota usage to be recounted."""
 
 
 class FsckJob:
@@ -90,55 +90,58 @@ class FsckJob:
 
     def _check(self, spec: dict[str, Any]) -> None:
         _check(spec)
-        writer = sites.follows(self._replica.state)
-        if writer and spec.get("repair"):
-            raise Refused(f"this site follows {writer}: repair it there, and it is mended here")
+        primary = sites.follows(self._replica.state)
+        if primary and spec.get("repair"):
+            raise Refused(
+                f"this site is a read-only secondary of {primary}: run the repair there, and "
+                "it is replicated here"
+            )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Run it; begins anew after an interruption."""
+        """Run fsck. An interrupted run restarts from the beginning."""
         repair = bool(job.spec.get("repair"))
         totals = [await self._page(s, check.InodePage()) for s in self._shard_numbers()]
         context.total = sum(t.inodes for t in totals)
         context.done = 0
         context.message = "names"
-        found = await self._look(None, context)
-        confirmed = await self._confirm(found.faults, context)
-        mended = await self._report(confirmed, context, repair=repair)
+        scan = await self._scan(None, context)
+        confirmed = await self._confirm(scan.faults, context)
+        repaired_count = await self._report(confirmed, context, repair=repair)
         await self._replica.propose(
             commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
         )
         result = {
-            "findings": len(confirmed), "mended": mended, "inodes": found.inodes,
-            "names": found.names,
+            "findings": len(confirmed), "mended": repaired_count, "inodes": scan.inodes,
+            "names": scan.names,
         }  # fmt: skip
-        busy = ", ".join(map(str, found.busy))
+        busy = ", ".join(map(str, scan.busy))
         return result | ({"quotas not counted, too busy: shards": busy} if busy else {})
 
-    # --- looking
+    # --- scanning
 
-    async def _look(
+    async def _scan(
         self, suspects: set[int] | None, context: JobContext | None, *, totals: bool = True
     ) -> Look:
-        """Look at some inodes, or at all."""
-        look = Look()
+        """Scan the `suspects`, or all inodes if that is None."""
+        scan = Look()
         tallies = Tallies()
         try:
-            await self._look_with(tallies, suspects, look, context, totals=totals)
+            await self._scan_with(tallies, suspects, scan, context, totals=totals)
         finally:
             tallies.close()
-        return look
+        return scan
 
-    async def _look_with(
-        self, tallies: Tallies, suspects: set[int] | None, look: Look, context: JobContext | None,
+    async def _scan_with(
+        self, tallies: Tallies, suspects: set[int] | None, scan: Look, context: JobContext | None,
         *, totals: bool,
     ) -> None:  # fmt: skip
         for shard in self._shard_numbers():
             after = b""
             while True:
                 page = await self._entries(shard, check.EntryPage(after=after))
-                _count(page.rows, suspects, tallies, look)
-                look.faults += await self._dangling(page.rows, suspects)
-                del look.faults[SUSPECTS_MAX:]
+                _count(page.rows, suspects, tallies, scan)
+                scan.faults += await self._dangling(page.rows, suspects)
+                del scan.faults[SUSPECTS_MAX:]
                 after = page.after
                 if not after:
                     break
@@ -146,54 +149,54 @@ class FsckJob:
             context.message = "inodes"
         ancestry = Ancestry(self._parents)
         for shard in self._shard_numbers():
-            await self._inodes(shard, suspects, tallies, look, ancestry, context, totals=totals)
+            await self._inodes(shard, suspects, tallies, scan, ancestry, context, totals=totals)
             if totals:
-                said = await self._miscounted(shard)
-                if said:
+                detail = await self._miscounted(shard)
+                if detail:
                     again = shard_commands.Recount(begin=True)
-                    look.faults.append(Fault(-1 - shard, "quotas", said, again))
-                elif said is None:
-                    look.busy.append(shard)
+                    scan.faults.append(Fault(-1 - shard, "quotas", detail, again))
+                elif detail is None:
+                    scan.busy.append(shard)
 
     async def _inodes(
-        self, shard: int, suspects: set[int] | None, tallies: Tallies, look: Look,
+        self, shard: int, suspects: set[int] | None, tallies: Tallies, scan: Look,
         ancestry: Ancestry, context: JobContext | None, *, totals: bool,
     ) -> None:  # fmt: skip
-        asked = check.InodePage()
+        query = check.InodePage()
         first: check.InodeRows | None = None
         count = allocated = carried = 0
         while True:
-            page = await self._page(shard, asked)
+            page = await self._page(shard, query)
             first = first or page
             directories = []
             for row in page.rows:
                 carried += row.allocated
                 if row.cut:
                     continue
-                whole, carried = carried, 0
+                inode_bytes, carried = carried, 0
                 count += 1
-                allocated += whole
+                allocated += inode_bytes
                 if suspects is not None and row.ino not in suspects:
                     continue
-                look.inodes += 1
-                look.faults += _judge(row, tallies.of(row.ino), whole)
+                scan.inodes += 1
+                scan.faults += _check_inode(row, tallies.of(row.ino), inode_bytes)
                 if stat.S_ISDIR(row.mode) and row.nlink:
                     directories.append((row.ino, row.parent))
-            look.faults += [
-                Fault(ino, "parents", "its parents do not lead to the root")
+            scan.faults += [
+                Fault(ino, "parents", "the directory is not connected to the root")
                 for ino in await ancestry.strays(directories)
             ]
-            del look.faults[SUSPECTS_MAX:]
+            del scan.faults[SUSPECTS_MAX:]
             if context is not None:
                 context.advance(sum(1 for r in page.rows if not r.cut))
             if not page.after and not page.at:
                 break
-            asked = check.InodePage(after=page.after, at=page.at)
+            query = check.InodePage(after=page.after, at=page.at)
         quiet = first.changes == page.changes
         if totals and quiet and (count, allocated) != (page.inodes, page.logical_bytes):
-            said = (f"shard {shard} counts {page.inodes} inodes and {page.logical_bytes} bytes, and"
-                    f" has {count} and {allocated}")  # fmt: skip
-            look.faults.append(Fault(-1 - shard, "totals", said))
+            detail = (f"shard {shard} counts {page.inodes} inodes and {page.logical_bytes} bytes, "
+            f"but has {count} and {allocated}")  # fmt: skip
+            scan.faults.append(Fault(-1 - shard, "totals", detail))
 
     async def _dangling(
         self, rows: tuple[check.EntryRow, ...], suspects: set[int] | None
@@ -207,74 +210,74 @@ class FsckJob:
             query = check.EntriesOf(inos=tuple(inos))
             answer = await self._query(shard, query)
             gone.update(msgspec.msgpack.decode(answer, type=check.Missing).inos)
-        return [_nowhere(row) for row in rows if row.ino in gone]
+        return [_dangling_fault(row) for row in rows if row.ino in gone]
 
     async def _confirm(self, faults: list[Fault], context: JobContext) -> list[Fault]:
         if not faults:
             return []
-        context.message = f"looking again at {len(faults)} that seem wrong"
+        context.message = f"rechecking {len(faults)} suspected faults"
         await trio.sleep(AGAIN_S)
         suspects = {f.ino for f in faults}
         totals = any(f.ino < 0 for f in faults)
-        again = await self._look(suspects, None, totals=totals)
+        again = await self._scan(suspects, None, totals=totals)
         still = set(again.faults)
         return [f for f in dict.fromkeys(faults) if f in still]
 
-    # --- what becomes of it
+    # --- reporting and repair
 
     async def _report(self, faults: list[Fault], context: JobContext, *, repair: bool) -> int:
         names = await self._paths.names({f.ino for f in faults if f.ino > 0}) if faults else {}
-        mended = 0
+        repaired_count = 0
         rows: list[Finding] = []
         for fault in faults:
-            said, repaired = fault.detail, False
-            if repair and fault.mend is not None:
+            detail, repaired = fault.detail, False
+            if repair and fault.fix is not None:
                 try:
-                    await self._mend(fault)
+                    await self._repair(fault)
                     repaired = True
-                    said += "; put right"
+                    detail += "; repaired"
                 except CfsError as error:
-                    said += f"; cannot be put right now: {error}"
-            mended += repaired
+                    detail += f"; cannot be repaired now: {error}"
+            repaired_count += repaired
             where = names.get(fault.ino, "") if fault.ino > 0 else f"shard {-1 - fault.ino}"
             key = f"namespace {fault.ino} {fault.what}"
-            rows.append(Finding(kind="namespace", key=key, where=where, detail=said,
+            rows.append(Finding(kind="namespace", key=key, where=where, detail=detail,
                                 repaired=repaired))  # fmt: skip
         for at in range(0, len(rows), findings.BATCH_MAX):
             batch = tuple(rows[at : at + findings.BATCH_MAX])
             now_ms = self._clock.time_ns() // 1_000_000
             await self._replica.propose(commands.NoteFindings(findings=batch, now_ms=now_ms))
         context.findings = len(faults)
-        return mended
+        return repaired_count
 
-    async def _mend(self, fault: Fault) -> None:
-        command = fault.mend
+    async def _repair(self, fault: Fault) -> None:
+        command = fault.fix
         if isinstance(command, shard_commands.Recount):
             group = group_of(ShardId(-1 - fault.ino))
             done = False
             while not done:
-                reply = await self._shards.command(group, command, timeout_s=ASK_S)
+                reply = await self._shards.command(group, command, timeout_s=CALL_TIMEOUT_S)
                 assert isinstance(reply, Reclaimed)
                 command, done = shard_commands.Recount(begin=False), reply.done
             return
         assert command is not None
         ino = command.ino if isinstance(command, shard_commands.Mend) else command.parent
-        await self._shards.command(group_of(shard_of(Ino(ino))), command, timeout_s=ASK_S)
+        await self._shards.command(group_of(shard_of(Ino(ino))), command, timeout_s=CALL_TIMEOUT_S)
 
-    # --- asking
+    # --- shard queries
 
     def _shard_numbers(self) -> Iterator[int]:
         return iter(range(self._view.map.shard_count))
 
     async def _parents(self, inos: list[int]) -> dict[int, int]:
-        """Give the parents of directories; those that are gone are left out."""
-        found: dict[int, int] = {}
+        """Return the parent of each directory, omitting directories that no longer exist."""
+        parents: dict[int, int] = {}
         for ino in inos:
             try:
-                found[ino] = (await self._paths.attributes(ino)).parent
+                parents[ino] = (await self._paths.attributes(ino)).parent
             except CfsError:
                 continue
-        return found
+        return parents
 
     async def _entries(self, shard: int, query: check.EntryPage) -> check.EntryRows:
         return msgspec.msgpack.decode(await self._query(shard, query), type=check.EntryRows)
@@ -288,7 +291,9 @@ class FsckJob:
         deadline = trio.current_time() + PATIENCE_S
         while True:
             try:
-                reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
+                reply = await self._shards.call(
+                    group, "meta.internal", request, timeout_s=CALL_TIMEOUT_S
+                )
             except (Retryable, DeadlineExceeded):
                 if trio.current_time() >= deadline:
                     raise
@@ -299,50 +304,59 @@ class FsckJob:
 
 
 def _count(
-    rows: tuple[check.EntryRow, ...], suspects: set[int] | None, tallies: Tallies, look: Look
+    rows: tuple[check.EntryRow, ...], suspects: set[int] | None, tallies: Tallies, scan: Look
 ) -> None:
     for row in rows:
         named = suspects is None or row.ino in suspects
         above = suspects is None or row.parent in suspects
-        look.names += named
+        scan.names += named
         tallies.count(row.parent, row.ino, row.kind, named=named, above=above)
 
 
-def _nowhere(row: check.EntryRow) -> Fault:
+def _dangling_fault(row: check.EntryRow) -> Fault:
     name = row.name.decode(errors="backslashreplace")
-    detail = f"the name {name} in directory {row.parent} leads to inode {row.ino}, which is not"
+    detail = (
+        f"the entry {name} in directory {row.parent} refers to inode {row.ino}, which does "
+        "not exist"
+    )
     command = shard_commands.DropEntry(parent=row.parent, name=row.name, ino=row.ino)
     return Fault(row.ino, f"name {row.parent} {name}", detail, command)
 
 
-def _judge(row: check.InodeRow, seen: Links, allocated: int) -> Iterator[Fault]:
-    """Yield what is wrong with an inode."""
+def _check_inode(row: check.InodeRow, links: Links, allocated: int) -> Iterator[Fault]:
+    """Yield the faults of one inode."""
     if row.said:
         yield Fault(row.ino, "extents", row.said)
     elif stat.S_ISREG(row.mode) and row.held != allocated:
-        said = f"it counts {row.held} bytes allocated and has {allocated}"
-        yield Fault(row.ino, "allocated", said)
-    if seen.names and seen.kind != stat.S_IFMT(row.mode):
-        yield Fault(row.ino, "kind", "its name says it is of another kind")
+        detail = f"the inode counts {row.held} allocated bytes but has {allocated}"
+        yield Fault(row.ino, "allocated", detail)
+    if links.names and links.kind != stat.S_IFMT(row.mode):
+        yield Fault(row.ino, "kind", "the inode and its directory entry have different types")
     directory = stat.S_ISDIR(row.mode)
-    size = seen.entries if directory else row.size
-    nlink = 2 + seen.subdirectories if directory else seen.names
-    if row.ino != ROOT_INO and not seen.names:
+    size = links.entries if directory else row.size
+    nlink = 2 + links.subdirectories if directory else links.names
+    if row.ino != ROOT_INO and not links.names:
         if row.nlink:
-            yield Fault(row.ino, "lost", f"no name leads to it, and it counts {row.nlink} links")
+            yield Fault(
+                row.ino, "lost", f"the inode counts {row.nlink} links but has no directory entry"
+            )
             return
         nlink = 0
     if (row.nlink, row.size) != (nlink, size):
-        said = f"it counts {row.nlink} links and has {nlink}"
+        detail = f"the inode counts {row.nlink} links but has {nlink}"
         if directory:
-            said += f"; it counts {row.size} entries and has {size}"
-        yield Fault(row.ino, "links", said, _mend(row, nlink, size))
+            detail += f"; it counts {row.size} entries but has {size}"
+        yield Fault(row.ino, "links", detail, _repair(row, nlink, size))
     elif not row.nlink and not row.orphan:
-        yield Fault(row.ino, "orphan", "it has no name and is not noted as such",
-                    _mend(row, 0, size))  # fmt: skip
+        yield Fault(
+            row.ino,
+            "orphan",
+            "the inode has no directory entry and is not on the orphan list",
+            _repair(row, 0, size),
+        )
 
 
-def _mend(row: check.InodeRow, nlink: int, size: int) -> shard_commands.Mend:
+def _repair(row: check.InodeRow, nlink: int, size: int) -> shard_commands.Mend:
     return shard_commands.Mend(
         ino=row.ino, nlink_was=row.nlink, size_was=row.size, nlink=nlink, size=size
     )

@@ -1,9 +1,9 @@
-"""Compares the replicas of metadata groups: what they hold, and what they have on disk.
+"""Compares the replicas of metadata groups, both their applied state and their on-disk data.
 
-Replicas that applied the same entries have the same digest. Each keeps the digests of its latest
-applied indexes, so on a busy group, too, there is one that all of them passed. Who differs from a
-majority of all voters, or fails its own recount, is wrong: with `repair` it is rebuilt from its
-peers. Without a majority nothing is touched: people must look.
+Replicas that applied the same entries have the same digest. Each replica keeps the digests of its
+latest applied indexes, so even a busy group has an index that all replicas share. A replica is
+faulty if it differs from a majority of all voters or fails its own recount. With `repair` it is
+rebuilt from its peers. Without a majority nothing is changed, and an operator must investigate.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
-ASK_S = 300.0
-"""A recount reads all of a replica's state."""
-MEET_S = 0.2
-MEETINGS = 25
+CALL_TIMEOUT_S = 300.0
+"""Timeout of a digest call, which may read a replica's entire state."""
+POLL_S = 0.2
+POLLS_MAX = 25
 REBUILT_S = 120.0
 
 
 class Verdict(msgspec.Struct, kw_only=True):
-    """What a comparison came to."""
+    """The result of comparing one group's replicas."""
 
     findings: list[Finding] = []
     silent: list[int] = []
@@ -39,7 +39,7 @@ class Verdict(msgspec.Struct, kw_only=True):
 
 
 class Replicas:
-    """The comparer."""
+    """Compares the replicas of a group and rebuilds faulty ones."""
 
     def __init__(self, *, view: ClusterView, calls: Calls) -> None:
         self._view = view
@@ -48,31 +48,31 @@ class Replicas:
     async def compare(
         self, group: ShardPlacement, *, recount: bool, log: bool, repair: bool
     ) -> Verdict:
-        """Compare one group's replicas; `log`: have its nodes read their logs, too."""
+        """Compare one group's replicas. With `log`, the nodes also verify their logs."""
         verdict = Verdict()
         replies = await self._digests(group, recount=recount, log=log, mend=repair)
         verdict.silent = [v for v in group.voters if v not in replies]
         for node, reply in replies.items():
             if reply.log_damage:
-                said = reply.log_damage + ("; written anew from memory" * reply.log_mended)
-                verdict.findings.append(self._finding("log", node, -1, said, reply.log_mended))
+                detail = reply.log_damage + ("; rewritten from memory" * reply.log_mended)
+                verdict.findings.append(self._finding("log", node, -1, detail, reply.log_mended))
         wrong = {n: r.damage for n, r in replies.items() if r.damage}
         differing, agreed = await self._differing(group, replies)
         wrong = {**differing, **wrong}
-        for node, said in wrong.items():
+        for node, detail in wrong.items():
             repaired = False
-            told = said
+            outcome = detail
             healthy = agreed and node in group.voters
             if repair and healthy and len(group.voters) - len(wrong) > len(group.voters) // 2:
                 try:
                     await self._rebuild(group, node)
                     repaired = True
-                    told += "; rebuilt from its peers"
+                    outcome += "; rebuilt from its peers"
                 except CfsError as error:
-                    told += f"; cannot be rebuilt now: {error}"
+                    outcome += f"; cannot be rebuilt now: {error}"
             elif not agreed:
-                told += "; no majority of replicas agrees, nothing was changed"
-            verdict.findings.append(self._finding("replica", node, group.group, told, repaired))
+                outcome += "; no majority of replicas agrees, nothing was changed"
+            verdict.findings.append(self._finding("replica", node, group.group, outcome, repaired))
         return verdict
 
     async def _digests(
@@ -81,71 +81,73 @@ class Replicas:
         replies: dict[int, DigestReply] = {}
         request = DigestOf(group=group.group, recount=recount, log=log, mend=mend)
 
-        async def ask(node: int) -> None:
+        async def fetch(node: int) -> None:
             try:
-                replies[node] = await self._ask(node, request, ASK_S)
+                replies[node] = await self._call_digest(node, request, CALL_TIMEOUT_S)
             except CfsError as error:
                 _LOG.info("digest_unknown", group=group.group, node=node, error=str(error))
 
         async with open_tasks() as nursery:
             for node in group.voters:
                 if self._up(node):
-                    nursery.start_soon(ask, node)
+                    nursery.start_soon(fetch, node)
         return replies
 
     async def _differing(
         self, group: ShardPlacement, replies: dict[int, DigestReply]
     ) -> tuple[dict[int, str], bool]:
-        """Give who differs from the majority; the flag: there is one."""
-        asked = sorted(replies)
-        for _ in range(MEETINGS):
-            common = set.intersection(*(set(replies[n].digests) for n in asked)) if asked else set()
+        """Return the replicas that differ from the majority, and whether there is a majority."""
+        nodes = sorted(replies)
+        for _ in range(POLLS_MAX):
+            common = set.intersection(*(set(replies[n].digests) for n in nodes)) if nodes else set()
             if common:
                 break
-            await trio.sleep(MEET_S)
+            await trio.sleep(POLL_S)
             fresh = await self._digests(group, recount=False, log=False, mend=False)
-            replies = {n: fresh[n] for n in asked if n in fresh}
-            asked = sorted(replies)
+            replies = {n: fresh[n] for n in nodes if n in fresh}
+            nodes = sorted(replies)
         else:
-            return {}, True  # never met: a replica is far behind, which the status shows
+            return {}, True  # no common index: a replica is far behind, as the status shows
         if not common:
             return {}, True
         index = max(common)
-        votes = Counter(replies[n].digests[index] for n in asked)
+        votes = Counter(replies[n].digests[index] for n in nodes)
         winner, count = votes.most_common(1)[0]
         agreed = count > len(group.voters) // 2
         return {
             n: f"its state digest at {index} differs from that of {count} others"
-            for n in asked
+            for n in nodes
             if len(votes) > 1 and (replies[n].digests[index] != winner or not agreed)
         }, agreed
 
     async def _rebuild(self, group: ShardPlacement, node: int) -> None:
         _LOG.warning("replica_rebuild", group=group.group, node=node)
         request = RebuildReplica(group=group.group)
-        await self._calls.call(node, "meta.rebuild", request, timeout_s=ASK_S)
+        await self._calls.call(node, "meta.rebuild", request, timeout_s=CALL_TIMEOUT_S)
         peer = next(v for v in group.voters if v != node and self._up(v))
         with trio.move_on_after(REBUILT_S):
             while True:
-                mine = await self._ask(node, DigestOf(group=group.group), ASK_S)
-                theirs = await self._ask(peer, DigestOf(group=group.group), ASK_S)
+                mine = await self._call_digest(node, DigestOf(group=group.group), CALL_TIMEOUT_S)
+                theirs = await self._call_digest(peer, DigestOf(group=group.group), CALL_TIMEOUT_S)
                 shared = set(mine.digests) & set(theirs.digests) - {0}
                 if mine.applied and any(mine.digests[i] == theirs.digests[i] for i in shared):
                     return
-                await trio.sleep(MEET_S)
-        raise DeadlineExceeded(f"it begins empty and has not caught up within {REBUILT_S:.0f} s")
+                await trio.sleep(POLL_S)
+        raise DeadlineExceeded(
+            f"the replica was reset and has not caught up within {REBUILT_S:.0f} s"
+        )
 
-    async def _ask(self, node: int, request: DigestOf, timeout_s: float) -> DigestReply:
+    async def _call_digest(self, node: int, request: DigestOf, timeout_s: float) -> DigestReply:
         reply, _ = await self._calls.call(node, "meta.digest", request, timeout_s=timeout_s)
         assert isinstance(reply, DigestReply)
         return reply
 
     def _up(self, node: int) -> bool:
-        known = self._view.node(node)
-        return known is not None and known.state in (NodeState.IN, NodeState.DRAINING)
+        member = self._view.node(node)
+        return member is not None and member.state in (NodeState.IN, NodeState.DRAINING)
 
-    def _finding(self, kind: str, node: int, group: int, said: str, repaired: bool) -> Finding:  # noqa: FBT001
-        known = self._view.node(node)
-        name = known.name if known is not None else f"node {node}"
+    def _finding(self, kind: str, node: int, group: int, detail: str, repaired: bool) -> Finding:  # noqa: FBT001
+        member = self._view.node(node)
+        name = member.name if member is not None else f"node {node}"
         key = f"{kind} {name}" + (f" group {group}" if group >= 0 else "")
-        return Finding(kind=kind, key=key, where=name, detail=said, repaired=repaired)
+        return Finding(kind=kind, key=key, where=name, detail=detail, repaired=repaired)

@@ -1,17 +1,17 @@
-"""The job `scrub`: all storage nodes verify what is at rest; *deep* also proves what must agree.
+"""The `scrub` job: verifies stored fragments and, if *deep*, cross-checks stripes and replicas.
 
     spec    nodes (ids, empty: all), deep, repair, ino (of PATH, 0: everything)
-    cursor  msgpack `Place`: the stage, how far each node is, the last segment proved
+    cursor  msgpack `Place`: the stage, each node's position, the last verified segment
 
-Stages: `rest` moves a cursor over each node's fragments (`store.verify`); `gaps` looks for segments
-that lack fragments by listings alone (`gaps`), and has those proved; `stripes`, which a deep scrub
-has in its place, walks all segment ids once, merging what storage nodes hold, what their dedupe
-entries name and what the shards' extents refer to (`stripes`); `replicas` compares metadata
-replicas. A stage begins where it was left; what was looked at already may be looked at again.
+Stages: `rest` moves a cursor over each node's fragments (`store.verify`). `gaps` finds segments
+with missing fragments from listings alone, and verifies those. A deep scrub runs `stripes` instead,
+which walks all segment ids once and merges the storage nodes' fragments, their dedupe entries and
+the shards' extents. `replicas` compares metadata replicas. A stage resumes at its cursor and may
+repeat some work.
 
-At the end, open findings that this look covered and did not meet again are closed, and nodes that
-had lost disks or fragments count as whole again if all that was found is mended. The result says
-how many faults were found, how many of them are mended, and where they were.
+At the end, open findings that this scrub covered and did not find again are closed. Nodes that had
+lost disks or fragments count as intact again if every finding was repaired. The result reports how
+many faults were found, how many were repaired, and where they were.
 """
 
 from __future__ import annotations
@@ -42,35 +42,35 @@ from cfs.net.tasks import run_all
 _LOG = structlog.get_logger()
 
 RATE = 100 << 20
-"""Bytes a second over all nodes, unless the operator says otherwise."""
+"""Default rate limit in bytes per second, for all nodes together."""
 STEP_BYTES = 16 << 20
 VERIFY_S = 60.0
 ATTEMPTS = 5
 PAUSE_S = 0.5
-PLACES_MAX = 10
-"""So many nodes are named in the result; the findings have them all."""
+LOCATIONS_MAX = 10
+"""Maximum number of nodes named in the result; the findings list all of them."""
 _ON_A_NODE = ("fragment", "replica", "log")
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
 class Place(msgspec.Struct, array_like=True, kw_only=True):
-    """How far a scrub is."""
+    """The saved progress of a scrub."""
 
     stage: str = "rest"
     nodes: dict[int, tuple[bytes, int, bool]] = {}
-    """Node: last fragment, and whether it is through."""
+    """For each node: the last verified fragment, and whether the node is finished."""
     after: bytes = b""
     group: int = 0
     skipped: list[str] = []
-    mended: int = 0
+    repaired: int = 0
     where: dict[str, int] = {}
-    """Findings by node, or by kind where they are on none."""
+    """Number of findings by node, or by kind for findings that belong to no node."""
     disks: dict[int, tuple[int, tuple[bytes, ...]]] = {}
-    """Nodes that lacked disks or fragments when the scrub began: `lost_ms`, and the disks there."""
+    """`lost_ms` and usable disks of each node that lacked disks or fragments at the start."""
 
 
 class ScrubSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What to scrub."""
+    """The scope and options of a scrub."""
 
     nodes: tuple[int, ...] = ()
     deep: bool = False
@@ -106,52 +106,52 @@ class ScrubJob:
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Run it from where it is; see `JobKind.run`."""
+        """Run the scrub from its saved cursor; see `JobKind.run`."""
         spec = _spec(job.spec)
-        place = msgspec.msgpack.decode(job.cursor, type=Place) if job.cursor else Place()
+        progress = msgspec.msgpack.decode(job.cursor, type=Place) if job.cursor else Place()
         storage = self._storage(spec)
         if not context.total:
             context.total = self._stored(storage) * (2 if spec.deep else 1)
         if spec.ino:
-            await self._prove_path(spec, place, context)
-            return _result(place, context)
-        if place.stage == "rest":
-            if not place.nodes:
-                place.disks = self._lacking(storage)
-            await self._at_rest(spec, storage, place, context)
-            place.stage = "stripes" if spec.deep else "gaps"
-        if place.stage == "gaps":
-            await self._fill(job, spec, place, context)
-            place.stage = "end"
-        if spec.deep and place.stage == "stripes":
-            await self._prove_all(spec, place, context)
-            place.stage = "replicas"
-        if spec.deep and not spec.nodes and place.stage == "replicas":
-            await self._compare(spec, place, context)
-            place.stage = "end"
-        if place.skipped:
-            context.last_error = f"not looked at: {', '.join(place.skipped)}"
+            await self._verify_path(spec, progress, context)
+            return _result(progress, context)
+        if progress.stage == "rest":
+            if not progress.nodes:
+                progress.disks = self._lacking(storage)
+            await self._at_rest(spec, storage, progress, context)
+            progress.stage = "stripes" if spec.deep else "gaps"
+        if progress.stage == "gaps":
+            await self._fill(job, spec, progress, context)
+            progress.stage = "end"
+        if spec.deep and progress.stage == "stripes":
+            await self._verify_all(spec, progress, context)
+            progress.stage = "replicas"
+        if spec.deep and not spec.nodes and progress.stage == "replicas":
+            await self._compare(spec, progress, context)
+            progress.stage = "end"
+        if progress.skipped:
+            context.last_error = f"not checked: {', '.join(progress.skipped)}"
         else:
             await self._close(job, spec, storage)
-            await self._settle(spec, place, context)
-        return _result(place, context)
+            await self._mark_intact(spec, progress, context)
+        return _result(progress, context)
 
     # --- at rest
 
     async def _at_rest(
-        self, spec: ScrubSpec, storage: list[int], place: Place, context: JobContext
+        self, spec: ScrubSpec, storage: list[int], progress: Place, context: JobContext
     ) -> None:
-        context.message = f"verifying what lies on {len(storage)} nodes"
+        context.message = f"verifying fragments on {len(storage)} nodes"
 
         async def scrub(node: int) -> None:
-            await self._node(spec, node, place, context)
+            await self._node(spec, node, progress, context)
 
         await run_all(scrub, storage)
 
-    async def _node(self, spec: ScrubSpec, node: int, place: Place, context: JobContext) -> None:
-        after, index, through = place.nodes.get(node, (b"", 0, False))
+    async def _node(self, spec: ScrubSpec, node: int, progress: Place, context: JobContext) -> None:
+        after, index, finished = progress.nodes.get(node, (b"", 0, False))
         attempts = 0
-        while not through:
+        while not finished:
             await context.pace(STEP_BYTES)
             request = VerifyFragments(
                 after=after, after_index=index, bytes_max=STEP_BYTES, repair=spec.repair
@@ -160,65 +160,67 @@ class ScrubJob:
                 reply, _ = await self._calls.call(node, "store.verify", request, timeout_s=VERIFY_S)
             except (Retryable, DeadlineExceeded) as error:
                 attempts += 1
-                known = self._view.node(node)
-                if attempts > ATTEMPTS and (known is None or known.state not in _SERVING):
-                    name = known.name if known is not None else f"node {node}"
-                    place.skipped.append(f"{name} ({error})")
+                member = self._view.node(node)
+                if attempts > ATTEMPTS and (member is None or member.state not in _SERVING):
+                    name = member.name if member is not None else f"node {node}"
+                    progress.skipped.append(f"{name} ({error})")
                     break
                 if attempts > 4 * ATTEMPTS:
                     raise
                 await trio.sleep(PAUSE_S)
                 continue
             attempts = 0
-            after, index, through = reply.last, reply.last_index, reply.end
-            place.nodes[node] = (after, index, through)
-            _count(reply.findings, place, context)
-            context.advance(reply.bytes_read, cursor=_cursor(place))
+            after, index, finished = reply.last, reply.last_index, reply.end
+            progress.nodes[node] = (after, index, finished)
+            _count(reply.findings, progress, context)
+            context.advance(reply.bytes_read, cursor=_cursor(progress))
 
-    # --- what is not there
+    # --- missing fragments
 
-    async def _fill(self, job: Job, spec: ScrubSpec, place: Place, context: JobContext) -> None:
-        """Have segments that lack fragments proved, and with `repair` made whole."""
-        if place.disks:  # what was written before the scrub is to be old enough to be looked at
+    async def _fill(self, job: Job, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+        """Verify segments with missing fragments and, with `repair`, rebuild those."""
+        if progress.disks:  # wait until data written before the scrub is old enough to check
             past_s = (self._now_ms() - job.started_ms) / 1000
             await trio.sleep(min(WRITTEN_S, max(0.0, WRITTEN_S - past_s)))
         context.message = "looking for fragments that are missing"
         end = False
         while not end:
-            listed = await self._gaps.step(place.after, spec.nodes)
+            listed = await self._gaps.step(progress.after, spec.nodes)
             end = listed.end
             for segment in listed.gaps:
-                if segment <= place.after:
-                    continue  # the step for one before it had come so far
+                if segment <= progress.after:
+                    continue  # the step for an earlier gap already covered this segment
                 before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
                 step = await self._stripes.step(before, repair=spec.repair)
-                await self._note(step.findings, place, context)
-                place.after = max(segment, step.after)
-                context.advance(step.bytes_read, cursor=_cursor(place))
+                await self._note(step.findings, progress, context)
+                progress.after = max(segment, step.after)
+                context.advance(step.bytes_read, cursor=_cursor(progress))
                 await context.pace(step.bytes_read)
-            place.after = max(place.after, listed.after)
-            context.advance(0, cursor=_cursor(place))
+            progress.after = max(progress.after, listed.after)
+            context.advance(0, cursor=_cursor(progress))
 
     # --- deep
 
-    async def _prove_all(self, spec: ScrubSpec, place: Place, context: JobContext) -> None:
-        context.message = "proving stripes, extents and dedupe entries"
+    async def _verify_all(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+        context.message = "verifying stripes, extents and dedupe entries"
         missing = [n.name for n in self._view.map.nodes
                    if n.role == Role.STORAGE and n.state not in _SERVING]  # fmt: skip
-        place.skipped += [n for n in missing if not any(s.startswith(n) for s in place.skipped)]
+        progress.skipped += [
+            n for n in missing if not any(s.startswith(n) for s in progress.skipped)
+        ]
         while True:
             await context.pace(STEP_BYTES)
-            step = await self._stripes.step(place.after, repair=spec.repair)
-            await self._note(step.findings, place, context)
-            place.after = step.after
-            context.advance(step.bytes_read, cursor=_cursor(place))
+            step = await self._stripes.step(progress.after, repair=spec.repair)
+            await self._note(step.findings, progress, context)
+            progress.after = step.after
+            context.advance(step.bytes_read, cursor=_cursor(progress))
             if step.end:
                 return
 
-    async def _compare(self, spec: ScrubSpec, place: Place, context: JobContext) -> None:
+    async def _compare(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
         logs: set[int] = set()
         for group in self._view.map.groups:
-            if group.group < place.group:
+            if group.group < progress.group:
                 continue
             name = "the root group" if group.group == 0 else f"shard {group.group - 1}"
             context.message = f"comparing the replicas of {name}"
@@ -226,33 +228,35 @@ class ScrubJob:
                 group, recount=True, log=not logs.issuperset(group.voters), repair=spec.repair
             )
             logs.update(group.voters)
-            await self._note(verdict.findings, place, context)
+            await self._note(verdict.findings, progress, context)
             for node in verdict.silent:
-                known = self._view.node(node)
-                name = known.name if known is not None else f"node {node}"
-                if name not in place.skipped:
-                    place.skipped.append(name)
-            place.group = group.group + 1
-            context.advance(0, cursor=_cursor(place))
+                member = self._view.node(node)
+                name = member.name if member is not None else f"node {node}"
+                if name not in progress.skipped:
+                    progress.skipped.append(name)
+            progress.group = group.group + 1
+            context.advance(0, cursor=_cursor(progress))
 
-    async def _prove_path(self, spec: ScrubSpec, place: Place, context: JobContext) -> None:
-        context.message = f"proving the segments of {spec.path or spec.ino}"
+    async def _verify_path(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+        context.message = f"verifying the segments of {spec.path or spec.ino}"
         context.total = 0
         async for step in self._stripes.of_tree(spec.ino, repair=spec.repair):
             await context.pace(step.bytes_read)
-            await self._note(step.findings, place, context)
+            await self._note(step.findings, progress, context)
             context.advance(step.bytes_read)
 
-    async def _note(self, found: list[Finding], place: Place, context: JobContext) -> None:
-        """Count findings, and have the root group remember them."""
-        _count(found, place, context)
-        for at in range(0, len(found), findings.BATCH_MAX):
-            batch = tuple(found[at : at + findings.BATCH_MAX])
+    async def _note(
+        self, new_findings: list[Finding], progress: Place, context: JobContext
+    ) -> None:
+        """Count findings and record them in the root group."""
+        _count(new_findings, progress, context)
+        for at in range(0, len(new_findings), findings.BATCH_MAX):
+            batch = tuple(new_findings[at : at + findings.BATCH_MAX])
             await self._replica.propose(
                 commands.NoteFindings(findings=batch, now_ms=self._now_ms())
             )
 
-    # --- around
+    # --- bookkeeping
 
     async def _close(self, job: Job, spec: ScrubSpec, storage: list[int]) -> None:
         named = [self._view.node(n) for n in storage] if spec.nodes else []
@@ -269,24 +273,24 @@ class ScrubJob:
         )
 
     def _lacking(self, storage: list[int]) -> dict[int, tuple[int, tuple[bytes, ...]]]:
-        """Give the nodes that run and are known to lack disks or fragments, with what they show."""
-        found: dict[int, tuple[int, tuple[bytes, ...]]] = {}
+        """Return `lost_ms` and usable disks of running nodes that lack disks or fragments."""
+        lacking: dict[int, tuple[int, tuple[bytes, ...]]] = {}
         for record in self._replica.nodes():
             node_id = record.node.node_id
             beat = self._detector.beats.get(node_id)
-            shown = beat.heartbeat.store if beat is not None and node_id in storage else None
-            if shown is None or not shown.usable_disks:
+            stats = beat.heartbeat.store if beat is not None and node_id in storage else None
+            if stats is None or not stats.usable_disks:
                 continue
-            if disks_lacking(record, shown) or lacks_fragments(record, shown):
-                found[node_id] = (shown.lost_ms, shown.usable_disks)
-        return found
+            if disks_lacking(record, stats) or lacks_fragments(record, stats):
+                lacking[node_id] = (stats.lost_ms, stats.usable_disks)
+        return lacking
 
-    async def _settle(self, spec: ScrubSpec, place: Place, context: JobContext) -> None:
-        """Note which nodes have again all they should; not if they lost something meanwhile."""
-        if not spec.repair or place.mended != context.findings:
+    async def _mark_intact(self, spec: ScrubSpec, progress: Place, context: JobContext) -> None:
+        """Mark fully repaired nodes as intact, unless they lost more data during the scrub."""
+        if not spec.repair or progress.repaired != context.findings:
             return
-        now = self._lacking(list(place.disks))
-        for node_id, (lost_ms, disks) in place.disks.items():
+        now = self._lacking(list(progress.disks))
+        for node_id, (lost_ms, disks) in progress.disks.items():
             if now.get(node_id) == (lost_ms, disks):
                 await self._replica.propose(
                     commands.SetDisks(node_id=node_id, disks=disks, mended_ms=lost_ms)
@@ -308,26 +312,26 @@ class ScrubJob:
         return self._clock.time_ns() // 1_000_000
 
 
-def _count(found: Sequence[Finding], place: Place, context: JobContext) -> None:
-    context.findings += len(found)
-    place.mended += sum(finding.repaired for finding in found)
-    for finding in found:
+def _count(new_findings: Sequence[Finding], progress: Place, context: JobContext) -> None:
+    context.findings += len(new_findings)
+    progress.repaired += sum(finding.repaired for finding in new_findings)
+    for finding in new_findings:
         where = finding.where.split(" ")[0] if finding.kind in _ON_A_NODE else finding.kind
-        place.where[where] = place.where.get(where, 0) + 1
+        progress.where[where] = progress.where.get(where, 0) + 1
 
 
-def _result(place: Place, context: JobContext) -> dict[str, Any]:
-    most = sorted(place.where.items(), key=lambda row: (-row[1], row[0]))
+def _result(progress: Place, context: JobContext) -> dict[str, Any]:
+    most = sorted(progress.where.items(), key=lambda row: (-row[1], row[0]))
     return {
         "findings": context.findings,
-        "mended": place.mended,
-        "where": [f"{where} ({count})" for where, count in most[:PLACES_MAX]],
-        "skipped": place.skipped,
+        "mended": progress.repaired,
+        "where": [f"{where} ({count})" for where, count in most[:LOCATIONS_MAX]],
+        "skipped": progress.skipped,
     }
 
 
-def _cursor(place: Place) -> bytes:
-    return msgspec.msgpack.encode(place)
+def _cursor(progress: Place) -> bytes:
+    return msgspec.msgpack.encode(progress)
 
 
 def _spec(spec: dict[str, Any]) -> ScrubSpec:

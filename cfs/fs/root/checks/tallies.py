@@ -1,9 +1,9 @@
-"""What names say of inodes, added up in the order of inode numbers, however many there are.
+"""Counts the directory entries of any number of inodes with an external merge sort.
 
-Names come in the order of their directories; inodes are looked at in the order of their numbers. So
-tallies are gathered, and each time there are `RUN` of them written down in order, to a file without
-a name; read together the runs give every inode's tally in one pass. Memory: one run, and some
-kilobytes of each of those written. Disk: about 20 bytes a name.
+Entries arrive in directory order, but inodes are checked in inode order. So tallies are collected
+in memory, and every `RUN` of them is sorted and written to an unnamed temporary file. Merging the
+runs yields every inode's tally in one pass. Memory: one run, plus a few kilobytes per written run.
+Disk: about 20 bytes per entry.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import IO
 import msgspec
 
 RUN = 50_000
-"""Some 200 bytes each while they are gathered; sorting them takes some 20 ms."""
+"""Tallies per sorted run. Each takes about 200 bytes, and a run sorts in about 20 ms."""
 BLOCK = 200
-"""Tallies of one run read at once."""
+"""Number of tallies read from a run at a time."""
 _RECORD = struct.Struct("<QIIII")
 
 
 class Links(msgspec.Struct):
-    """What names say of an inode."""
+    """The link count, entry counts and type of an inode according to directory entries."""
 
     names: int = 0
     entries: int = 0
@@ -34,32 +34,32 @@ class Links(msgspec.Struct):
 
 
 class Tallies:
-    """Takes names, then gives what they say of inodes asked for in order."""
+    """Collects directory entries, then returns each inode's counts in inode order."""
 
     def __init__(self) -> None:
         self._links: dict[int, Links] = {}
         self._file: IO[bytes] | None = None
         self._runs: list[tuple[int, int]] = []
-        """Where each starts, and how many tallies it has."""
+        """The file offset and tally count of each run."""
         self._written = 0
         self._merged: Iterator[tuple[int, Links]] | None = None
         self._next: tuple[int, Links] | None = None
 
     def count(self, parent: int, ino: int, kind: int, *, named: bool, above: bool) -> None:
-        """Count a name for its inode (`named`), and for the directory it is in (`above`)."""
+        """Count an entry for its inode (if `named`) and for its directory (if `above`)."""
         if named:
-            seen = self._links.setdefault(ino, Links())
-            seen.names += 1
-            seen.kind = kind
+            links = self._links.setdefault(ino, Links())
+            links.names += 1
+            links.kind = kind
         if above:
             directory = self._links.setdefault(parent, Links())
             directory.entries += 1
             directory.subdirectories += kind == stat.S_IFDIR
         if len(self._links) >= RUN:
-            self._write_down()
+            self._spill()
 
     def of(self, ino: int) -> Links:
-        """Give what names say of an inode; each call asks for a higher number than the last."""
+        """Return an inode's counts. Inode numbers must increase from call to call."""
         if self._merged is None:
             self._merged = self._merge()
             self._next = next(self._merged, None)
@@ -68,17 +68,17 @@ class Tallies:
         return self._next[1] if self._next is not None and self._next[0] == ino else Links()
 
     def close(self) -> None:
-        """Remove what was written down."""
+        """Delete the temporary file."""
         if self._file is not None:
             self._file.close()
 
-    def _write_down(self) -> None:
-        self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 - `close` is its end
+    def _spill(self) -> None:
+        self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 - closed by `close`
         self._runs.append((self._written, len(self._links)))
         pack = _RECORD.pack
         data = b"".join(
-            pack(ino, seen.names, seen.entries, seen.subdirectories, seen.kind)
-            for ino, seen in sorted(self._links.items(), key=_number)
+            pack(ino, links.names, links.entries, links.subdirectories, links.kind)
+            for ino, links in sorted(self._links.items(), key=_number)
         )
         self._file.seek(self._written)
         self._file.write(data)
@@ -89,15 +89,15 @@ class Tallies:
         runs = [self._read(start, count) for start, count in self._runs]
         runs.append(iter(sorted(self._links.items(), key=_number)))
         last, total = -1, Links()
-        for ino, seen in heapq.merge(*runs, key=_number):
+        for ino, links in heapq.merge(*runs, key=_number):
             if ino != last:
                 if last >= 0:
                     yield last, total
                 last, total = ino, Links()
-            total.names += seen.names
-            total.entries += seen.entries
-            total.subdirectories += seen.subdirectories
-            total.kind = seen.kind or total.kind
+            total.names += links.names
+            total.entries += links.entries
+            total.subdirectories += links.subdirectories
+            total.kind = links.kind or total.kind
         if last >= 0:
             yield last, total
 

@@ -1,8 +1,12 @@
-"""An operator's commands (`cfs.core.api.admin` says what they take and give).
+"""Administrative commands. `cfs.core.api.admin` defines their requests and replies.
 
-admin      runs them by the table; has those on tokens, certificates and garbage itself
-jobs, nodes, quotas, snapshots, s3   those on these
-insight    questions about the cluster:
-explain      where a file's bytes are, who holds it
-usage        what all nodes were asked for lately
+admin      the dispatcher, and the commands for tokens, certificates and garbage collection
+jobs       starting, listing and controlling jobs
+nodes      nodes, the erasure profile and cluster settings
+quotas     setting, listing and checking quotas
+snapshots  snapshots, their schedules and the trash
+s3         S3 keys and bucket settings
+insight    read-only queries about the cluster
+explain    the data locations and lease holders of a file
+usage      recent request statistics of all nodes
 """

@@ -1,7 +1,7 @@
-"""Carries out an operator's commands at the root leader (`root.admin`).
+"""Executes administrative commands on the root leader (`root.admin`).
 
-`cfs.core.api.admin` says what they take and give. Here are those on tokens, nodes, certificates and
-garbage; modules that have others hand them over as a `Table`.
+`cfs.core.api.admin` defines their requests and replies. This module implements the commands for
+tokens, nodes, certificates and garbage collection. Other modules supply theirs as a `Table`.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from cfs.net.ports import Entropy, WallClock
 from cfs.net.token import TOKEN_VALID_S, issue_token
 
 TOKEN_VALID_S_MAX = 30 * 86_400
-OF_BOTH_SITES = (
+PRIMARY_ONLY = (
     admin.KeyRotate, admin.QuotaRemove, admin.QuotaSet, admin.TrashKeep, admin.S3KeyCreate,
     admin.S3KeyRemove, admin.S3BucketSet, admin.S3BucketRemove, admin.S3DefaultsSet,
 )  # fmt: skip
-"""Change what a site that follows has from the other one."""
+"""Commands that change settings which a secondary site replicates from its primary."""
 _SETTABLE = (NodeState.IN, NodeState.DRAINING, NodeState.OUT)
 
 Run = Callable[[Any, str], Awaitable[msgspec.Struct]]
-"""Carries a command out: takes its request and who asked, gives its answer."""
+"""A command handler: takes the request and the administrator's name, returns the reply."""
 Table = Mapping[type[admin.Request[Any]], Run]
-"""By the request. A test holds each `Run` to the row of its command."""
+"""Command handlers by request type. A test checks each against its command's definition."""
 
 
 class AdminCommands:
-    """Runs them on the root leader."""
+    """Dispatches administrative commands on the root leader."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class AdminCommands:
         collect: Callable[[], None],
         others: Table | None = None,
     ) -> None:
-        """`others`: commands that other modules carry out."""
+        """Build the command table; `others` holds the commands of other modules."""
         self._replica = replica
         self._vault = vault
         self._clock = clock
@@ -77,26 +77,28 @@ class AdminCommands:
         }
 
     def add(self, request: type[admin.Request[Any]], run: Run) -> None:
-        """Take on a command of another module."""
+        """Register a command that another module implements."""
         self.table[request] = run
 
     async def run(self, command: str, arguments: dict[str, Any], *, by: str = "") -> dict[str, Any]:
-        """Run one command for the administrator `by`, by its name; give its answer as it travels.
+        """Run a command by name for the administrator `by`; return the reply in wire form.
 
-        Raises Malformed for a command or an argument that is not known.
+        Raises Malformed for an unknown command or argument.
         """
         row = admin.BY_NAME.get(command)
         if row is None or row.request not in self.table:
-            known = [c.name for c in admin.COMMANDS if c.request in self.table]
-            raise Malformed(f"there is no command {command!r}: {', '.join(known)}")
+            names = [c.name for c in admin.COMMANDS if c.request in self.table]
+            raise Malformed(f"there is no command {command!r}: {', '.join(names)}")
         return admin.plain(await self.answer(read_request(row, arguments), by=by))
 
     async def answer(self, request: admin.Request[admin.A], *, by: str = "") -> admin.A:
-        """Carry a command out, behind a read barrier."""
-        writer = sites.follows(await self._replica.read())
-        if writer and isinstance(request, OF_BOTH_SITES):
+        """Execute a command after a read barrier."""
+        primary = sites.follows(await self._replica.read())
+        if primary and isinstance(request, PRIMARY_ONLY):
             name = self._replica.cluster().name
-            raise Refused(f"{name} follows {writer}, which has this for both: run it there")
+            raise Refused(
+                f"{name} is a read-only secondary of {primary}: run this command at {primary}"
+            )
         return cast("admin.A", await self.table[type(request)](request, by))
 
     # --- tokens
@@ -104,7 +106,9 @@ class AdminCommands:
     async def _token_create(self, request: admin.TokenCreate, _by: str) -> admin.Token:
         role = request.role
         if role not in tuple(Role) or role == Role.ENROL:
-            raise Malformed(f"{role!r} is no role: meta, storage, client, reader, gateway or admin")
+            raise Malformed(
+                f"{role!r} is not a role: use meta, storage, client, reader, gateway or admin"
+            )
         if role == Role.SITE:
             levels.require(levels.SITES, self._replica.require().level, "a second site")
         valid_s = TOKEN_VALID_S if request.valid_s is None else request.valid_s
@@ -207,15 +211,15 @@ class AdminCommands:
         return admin.NodeId(node=node.node_id)
 
     def _check_domain(self, node: Node, domain: str) -> None:
-        """Raise Refused when fewer domains would be left than placement groups need."""
+        """Raise Refused if fewer failure domains would remain than placement groups need."""
         others = [r.node for r in self._replica.nodes() if r.node.node_id != node.node_id]
         left = {n.domain for n in others if n.role == node.role and n.state != NodeState.OUT}
         needed = max((len(members) for members in self._lists()), default=0)
         if node.role == Role.STORAGE and domain in left and len(left) < needed:
             raise Refused(
-                f"with {node.name} in {domain}, too, storage has {len(left)} failure domains and "
-                f"placement groups need {needed}: name something smaller that is its own, as in "
-                f"{domain}/{node.name}"
+                f"moving {node.name} to {domain} would leave {len(left)} failure "
+                f"domains, and placement groups need {needed}: give the node its own "
+                f"subdomain, such as {domain}/{node.name}"
             )
 
     # --- certificates and keys
@@ -238,12 +242,14 @@ class AdminCommands:
         )
 
     def _listed(self) -> list[CertificateRecord]:
-        """Leave out what has ended and was followed: each member has many of these in ten years."""
-        known, now_ms = self._certificates(), self._now_ms()
+        """Return the certificates, without the many that have expired and been superseded."""
+        certificates, now_ms = self._certificates(), self._now_ms()
         last: dict[tuple[str, str], int] = {}
-        for one in known:
-            last[one.role, one.name] = max(last.get((one.role, one.name), 0), one.expires_ms)
-        return [c for c in known if c.expires_ms >= min(now_ms, last[c.role, c.name])]
+        for certificate in certificates:
+            last[certificate.role, certificate.name] = max(
+                last.get((certificate.role, certificate.name), 0), certificate.expires_ms
+            )
+        return [c for c in certificates if c.expires_ms >= min(now_ms, last[c.role, c.name])]
 
     async def _revoke(self, request: admin.Revoke, _by: str) -> admin.Revoked:
         async with self._replica.judging:
@@ -253,24 +259,24 @@ class AdminCommands:
         await self._replica.read()
         if request.serial is not None:
             serials: tuple[int, ...] = (int.from_bytes(_unhex("serial", request.serial), "big"),)
-            await self._put_on_record(serials[0])
+            await self._record_unknown(serials[0])
         elif request.node is not None:
             node_id = self._find(request.node).node.node_id
             serials = tuple(c.serial for c in self._certificates() if c.node_id == node_id)
         elif request.name and request.role:
-            whose = request.name, request.role
-            serials = tuple(c.serial for c in self._certificates() if (c.name, c.role) == whose)
+            owner = request.name, request.role
+            serials = tuple(c.serial for c in self._certificates() if (c.name, c.role) == owner)
         else:
             raise Malformed(f"{'role' if request.name else 'name'} is missing")
         if not serials:
-            raise NotFound("no certificate in force is of that name; see certificate_list")
+            raise NotFound("no current certificate has that name; see certificate_list")
         revoked = await self._replica.propose(commands.RevokeCertificates(serials=serials))
         return admin.Revoked(revoked=revoked)
 
-    async def _put_on_record(self, serial: int) -> None:
-        """Record a certificate that nobody knows, so that it can be refused.
+    async def _record_unknown(self, serial: int) -> None:
+        """Record an unknown certificate so that it can be revoked.
 
-        Who has a key of the authority can make such.
+        Any holder of a CA key can issue such certificates.
         """
         if any(c.serial == serial for c in self._certificates()):
             return
@@ -283,14 +289,14 @@ class AdminCommands:
         )  # fmt: skip
 
     async def _ca_rotate(self, _request: admin.AuthorityRotate, _by: str) -> admin.Version:
-        """Make the next authority and have everybody trust it; the present one still issues."""
+        """Create the next CA and add it to the trust bundle; the current CA still issues."""
         async with self._vault.changing:
-            present = self._vault.authority(self._replica.state)
-            following = present.rotated(now_s=self._now_ms() // 1000)
+            current = self._vault.authority(self._replica.state)
+            following = current.rotated(now_s=self._now_ms() // 1000)
             trusting = Authority(
-                key=present.key,
-                certificate=present.certificate,
-                others=present.others + following.certificate,
+                key=current.key,
+                certificate=current.certificate,
+                others=current.others + following.certificate,
             )
             return await self._set_authority(trusting, following)
 
@@ -300,8 +306,8 @@ class AdminCommands:
 
     async def _ca_retire(self, _request: admin.AuthorityRetire, _by: str) -> admin.Version:
         async with self._vault.changing:
-            present = self._vault.authority(self._replica.state)
-            return await self._set_authority(present.retired())
+            current = self._vault.authority(self._replica.state)
+            return await self._set_authority(current.retired())
 
     async def _set_authority(
         self, authority: Authority, following: Authority | None = None
@@ -318,11 +324,11 @@ class AdminCommands:
         return admin.Version(version=version)
 
     async def _key_rotate(self, _request: admin.KeyRotate, _by: str) -> admin.Version:
-        known = sites.read_site(self._replica.state)
-        if known is not None and known.common:
+        site = sites.read_site(self._replica.state)
+        if site is not None and site.common:
             raise Refused(
-                f"{known.peer} may have made a volume key since this site took over: bring it back "
-                "first (cfs failback), or give it up (cfs site forget)"
+                f"{site.peer} may have created a volume key since the failover: run "
+                "cfs failback first, or abandon that site with cfs site forget"
             )
         async with self._vault.changing:
             version = records.get_counters(self._replica.state).key_version + 1
@@ -349,7 +355,7 @@ class AdminCommands:
         self._collect_now()
         return admin.Done()
 
-    # --- finding
+    # --- lookups
 
     def _find(self, wanted: int | str) -> NodeRecord:
         for record in self._replica.nodes():
@@ -363,15 +369,15 @@ class AdminCommands:
 
     def _lists(self) -> list[tuple[int, ...]]:
         state = self._replica.state
-        found = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
-        return [record.members for record in found]
+        placements = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
+        return [record.members for record in placements]
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
 
 
 def read_request(command: admin.Command, arguments: Mapping[str, Any]) -> admin.Request[Any]:
-    """Read the arguments of a command. Raises Malformed, saying which is wrong."""
+    """Decode a command's arguments. Raises Malformed, naming the invalid argument."""
     fields = msgspec.structs.fields(command.request)
     _check_known(command.name, arguments, {field.encode_name for field in fields})
     for field in fields:
@@ -380,13 +386,13 @@ def read_request(command: admin.Command, arguments: Mapping[str, Any]) -> admin.
     try:
         request: admin.Request[Any] = msgspec.convert(arguments, command.request)
     except msgspec.ValidationError as error:
-        said, _, where = str(error).partition(" - at `$.")
-        raise Malformed(f"{command.name}: {where.rstrip('`')}: {said}") from error
+        message, _, where = str(error).partition(" - at `$.")
+        raise Malformed(f"{command.name}: {where.rstrip('`')}: {message}") from error
     return request
 
 
-def _check_known(command: str, arguments: Mapping[str, Any], known: Collection[str]) -> None:
-    unknown = sorted(set(arguments) - set(known))
+def _check_known(command: str, arguments: Mapping[str, Any], names: Collection[str]) -> None:
+    unknown = sorted(set(arguments) - set(names))
     if unknown:
         raise Malformed(f"{command} takes no {unknown[0]!r}")
 

@@ -1,8 +1,8 @@
-"""Where every byte of a file is, how safe it is now, and why reading it might wait (`cfs explain`).
+"""Reports a file's data locations, redundancy and causes of delay (`cfs explain`).
 
-Asks the shard's leader for extents and holders, and every storage node for the fragments of each
-segment: who answers slowly, or not at all, is named. Bounded: `SEGMENTS_MAX` segments are looked
-at, the rest is counted.
+Queries the shard leader for extents and lease holders, and every storage node for the fragments of
+each segment. Slow and unresponsive nodes are named. At most `SEGMENTS_MAX` segments are examined;
+the rest are only counted.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cfs.net.tasks import open_tasks
 
 SEGMENTS_MAX = 200
 LAYOUT_BYTES = 64 << 20
-ASK_S = 5.0
+CALL_TIMEOUT_S = 5.0
 STORE_S = 2.0
 SLOW_MS = 500
 _KINDS = {
@@ -43,11 +43,11 @@ class _Segment(msgspec.Struct, kw_only=True):
     bytes_here: int = 0
     extents: int = 0
     held: dict[int, list[int]] = {}
-    """Fragment index: nodes."""
+    """The nodes that hold each fragment index."""
 
 
 class Explainer:
-    """Gathers it."""
+    """Collects the information for `cfs explain`."""
 
     def __init__(self, *, view: ClusterView, calls: Calls, shards: Shards, paths: Paths) -> None:
         self._view = view
@@ -56,7 +56,7 @@ class Explainer:
         self._paths = paths
 
     async def explain(self, ino: int, snapshot: int = 0) -> Explained:
-        """Give all that is known of an inode; `snapshot`: as that shows it."""
+        """Describe an inode, either live or as it is in `snapshot`."""
         shard = shard_of(Ino(ino))
         attr = await self._paths.attributes(ino, snapshot)
         group = next(g for g in self._view.map.groups if g.group == group_of(shard))
@@ -64,9 +64,9 @@ class Explainer:
         if not snapshot:
             held = await self._shards.call(
                 group_of(shard), "meta.holders", insight.GetHolders(shard=shard, ino=ino),
-                timeout_s=ASK_S,
+                timeout_s=CALL_TIMEOUT_S,
             )  # fmt: skip
-        told = Explained(
+        report = Explained(
             ino=ino,
             kind=_KINDS[stat.S_IFMT(attr.mode)],
             target=attr.target.decode(errors="backslashreplace"),
@@ -81,29 +81,29 @@ class Explainer:
             ),
             waits=held.waits,
         )
-        return await self._contents(told, snapshot) if stat.S_ISREG(attr.mode) else told
+        return await self._contents(report, snapshot) if stat.S_ISREG(attr.mode) else report
 
-    async def _contents(self, told: Explained, snapshot: int) -> Explained:
-        """Add where the bytes of a regular file are."""
-        segments, kinds = await self._segments(told.ino, told.size, snapshot)
+    async def _contents(self, report: Explained, snapshot: int) -> Explained:
+        """Add the data locations of a regular file to a report."""
+        segments, kinds = await self._segments(report.ino, report.size, snapshot)
         chosen = dict(list(segments.items())[:SEGMENTS_MAX])
-        asked = await self._fragments(chosen)
-        rows = tuple(self._row(segment, seen) for segment, seen in chosen.items())
+        latencies = await self._fragments(chosen)
+        rows = tuple(self._row(segment, state) for segment, state in chosen.items())
         return msgspec.structs.replace(
-            told,
+            report,
             bytes={kind.name.lower(): count for kind, count in kinds.items()},
             segments=rows,
             segments_not_shown=len(segments) - len(chosen),
             survives=min((row.survives for row in rows), default=None),
-            nodes={self._name(n): ms for n, ms in asked.items()},
-            slow={self._name(n): ms for n, ms in asked.items() if ms is None or ms > SLOW_MS},
+            nodes={self._name(n): ms for n, ms in latencies.items()},
+            slow={self._name(n): ms for n, ms in latencies.items() if ms is None or ms > SLOW_MS},
         )
 
     async def _segments(
         self, ino: int, size: int, snapshot: int
     ) -> tuple[dict[bytes, _Segment], Counter[meta.ExtentKind]]:
         shard = shard_of(Ino(ino))
-        found: dict[bytes, _Segment] = {}
+        segments: dict[bytes, _Segment] = {}
         kinds: Counter[meta.ExtentKind] = Counter()
         at = 0
         while at < size:
@@ -111,28 +111,28 @@ class Explainer:
                 shard=shard, session=0, ino=ino, offset=at, length=LAYOUT_BYTES, snapshot=snapshot
             )
             reply = await self._shards.call(
-                group_of(shard), "meta.layout", request, timeout_s=ASK_S
+                group_of(shard), "meta.layout", request, timeout_s=CALL_TIMEOUT_S
             )
             for extent in reply.extents:
                 kinds[extent.kind] += extent.length
                 if extent.kind is meta.ExtentKind.CHUNK:
-                    seen = found.setdefault(
+                    state = segments.setdefault(
                         extent.segment,
                         _Segment(data=extent.data, parity=extent.parity,
                                  length=extent.segment_length),
                     )  # fmt: skip
-                    seen.bytes_here += extent.length
-                    seen.extents += 1
+                    state.bytes_here += extent.length
+                    state.extents += 1
             at = reply.end
-        return found, kinds
+        return segments, kinds
 
     async def _fragments(self, chosen: dict[bytes, _Segment]) -> dict[int, float | None]:
-        """Ask every storage node what it has of these; give how long the slowest answer took."""
-        took: dict[int, float | None] = {}
+        """List the segments' fragments on every node; return each node's worst latency in ms."""
+        latencies: dict[int, float | None] = {}
 
-        async def ask(node: int) -> None:
+        async def list_node(node: int) -> None:
             slowest = 0.0
-            for segment, seen in chosen.items():
+            for segment, state in chosen.items():
                 before = (int.from_bytes(segment, "big") - 1).to_bytes(16, "big")
                 request = store.ListFragments(after=before, after_index=65535, limit=16)
                 began = trio.current_time()
@@ -141,42 +141,42 @@ class Explainer:
                         node, "store.list", request, timeout_s=STORE_S
                     )
                 except CfsError:
-                    took[node] = None
+                    latencies[node] = None
                     return
                 slowest = max(slowest, 1000 * (trio.current_time() - began))
                 for info in reply.fragments:
                     if info.segment == segment:
-                        seen.held.setdefault(info.index, []).append(node)
-            took[node] = round(slowest, 1)
+                        state.held.setdefault(info.index, []).append(node)
+            latencies[node] = round(slowest, 1)
 
         async with open_tasks() as nursery:
             for node in self._view.map.nodes:
                 if node.role == Role.STORAGE and node.state != NodeState.OUT:
-                    nursery.start_soon(ask, node.node_id)
-        return took
+                    nursery.start_soon(list_node, node.node_id)
+        return latencies
 
-    def _row(self, segment: bytes, seen: _Segment) -> SegmentRow:
-        copies = seen.data == 1
-        whole = sum(map(len, seen.held.values())) if copies else len(seen.held)
+    def _row(self, segment: bytes, state: _Segment) -> SegmentRow:
+        copies = state.data == 1
+        available = sum(map(len, state.held.values())) if copies else len(state.held)
         placement = self._view.map.placement
         members = placement[placement_group_of(SegmentId(segment), len(placement))]
-        total = seen.data + seen.parity
+        total = state.data + state.parity
         return SegmentRow(
             segment=segment.hex(),
-            form=f"{total} copies" if copies else f"{seen.data}+{seen.parity}",
-            bytes=seen.bytes_here,
-            extents=seen.extents,
+            form=f"{total} copies" if copies else f"{state.data}+{state.parity}",
+            bytes=state.bytes_here,
+            extents=state.extents,
             fragments={
-                str(i): tuple(self._name(n) for n in seen.held.get(i, ())) for i in range(total)
+                str(i): tuple(self._name(n) for n in state.held.get(i, ())) for i in range(total)
             },
             belongs_on=tuple(self._name(n) for n in members),
-            survives=whole - seen.data,
+            survives=available - state.data,
         )
 
     def _described(self, node: int) -> str:
-        known = self._view.node(node)
-        return f"{self._name(node)} ({known.state.value if known else 'unknown'})"
+        member = self._view.node(node)
+        return f"{self._name(node)} ({member.state.value if member else 'unknown'})"
 
     def _name(self, node: int) -> str:
-        known = self._view.node(node)
-        return known.name if known is not None else f"node {node}"
+        member = self._view.node(node)
+        return member.name if member is not None else f"node {node}"

@@ -1,4 +1,4 @@
-"""Answers an operator's questions about the cluster (`cfs.core.api.admin`)."""
+"""Read-only administrative queries: findings, events, top, explain and path resolution."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from cfs.fs.root.paths import Paths, is_directory
 from cfs.fs.root.replica import RootReplica
 from cfs.net.tasks import run_all
 
-DOOR = SNAPSHOTS.decode()
+SNAPSHOTS_DIR = SNAPSHOTS.decode()
 EVENTS_MAX = 1000
-FILES_OF_EACH = 20
+FILES_PER_SEGMENT = 20
 SEGMENTS_AT_ONCE = 16
-"""Segments whose files are looked up at the same time."""
+"""Number of segments whose files are looked up concurrently."""
 
 
 class Insight:
-    """Answers them."""
+    """Handles read-only administrative queries on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: UsageOfAll
@@ -44,25 +44,25 @@ class Insight:
 
     async def _findings(self, request: admin.FindingList, _by: str) -> admin.Findings:
         state = self._replica.state
-        shown = [
-            found
-            for found in sorted(findings.read_findings(state), key=lambda f: f.since_ms)
-            if found.state == FindingState.OPEN or request.all
+        selected = [
+            finding
+            for finding in sorted(findings.read_findings(state), key=lambda f: f.since_ms)
+            if finding.state == FindingState.OPEN or request.all
         ]
-        at_risk = await self._at_risk(shown) if request.files else {}
+        at_risk = await self._at_risk(selected) if request.files else {}
         rows = tuple(
             admin.FindingRow(
-                what=found.key,
-                kind=found.kind,
-                where=found.where,
-                detail=found.detail,
-                state=found.state.value,
-                since_ms=found.since_ms,
-                seen_ms=found.seen_ms,
-                count=found.count,
-                files=at_risk.get(found.segment, ()) if request.files else None,
+                what=finding.key,
+                kind=finding.kind,
+                where=finding.where,
+                detail=finding.detail,
+                state=finding.state.value,
+                since_ms=finding.since_ms,
+                seen_ms=finding.seen_ms,
+                count=finding.count,
+                files=at_risk.get(finding.segment, ()) if request.files else None,
             )
-            for found in shown
+            for finding in selected
         )
         return admin.Findings(findings=rows, overflow=findings.overflow(state))
 
@@ -71,11 +71,11 @@ class Insight:
         last = events.last_number(state)
         limit = min(request.limit, EVENTS_MAX)
         after = max(0, last - limit) if request.after is None else request.after
-        found = events.read_events(state, after, limit)
+        records = events.read_events(state, after, limit)
         return admin.Events(
             events=tuple(
                 admin.EventRow(number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.text)
-                for e in found
+                for e in records
             ),
             last=last,
         )
@@ -84,8 +84,8 @@ class Insight:
         return await self._usage.gather()
 
     async def _explain(self, request: admin.Explain, _by: str) -> admin.Explained:
-        before, door, after = request.path.partition(f"/{DOOR}/")
-        if not door:
+        before, separator, after = request.path.partition(f"/{SNAPSHOTS_DIR}/")
+        if not separator:
             return await self._explainer.explain(await self._paths.resolve(request.path))
         name, _, inside = after.partition("/")
         for snapshot in (r.snapshot for r in read_snapshots(self._replica.state)):
@@ -100,26 +100,26 @@ class Insight:
         directory = is_directory(await self._paths.attributes(ino))
         return admin.Resolved(ino=ino, directory=directory)
 
-    async def _at_risk(self, shown: list[FindingRecord]) -> dict[bytes, tuple[str, ...]]:
-        """Name the files that have bytes in the segments found, by segment."""
-        found: dict[bytes, list[int | str]] = {}
+    async def _at_risk(self, selected: list[FindingRecord]) -> dict[bytes, tuple[str, ...]]:
+        """Return the paths of the files that have data in each damaged segment."""
+        referrers: dict[bytes, list[int | str]] = {}
 
         async def look_up(segment: bytes) -> None:
             try:
-                found[segment] = list(await self._paths.at_risk(segment, FILES_OF_EACH))
+                referrers[segment] = list(await self._paths.at_risk(segment, FILES_PER_SEGMENT))
             except CfsError as error:
-                found[segment] = [f"not known now: {error}"]
+                referrers[segment] = [f"currently unknown: {error}"]
 
-        segments = {one.segment for one in shown if one.segment}
+        segments = {item.segment for item in selected if item.segment}
         await run_all(look_up, sorted(segments), at_once=SEGMENTS_AT_ONCE)
-        inos = {one for files in found.values() for one in files if isinstance(one, int)}
+        inos = {item for files in referrers.values() for item in files if isinstance(item, int)}
         names: dict[int, str] = {}
         if inos:
             with suppress(CfsError):
                 names = await self._paths.names(inos)
         return {
             segment: tuple(
-                names.get(one, str(one)) if isinstance(one, int) else one for one in files
+                names.get(item, str(item)) if isinstance(item, int) else item for item in files
             )
-            for segment, files in found.items()
+            for segment, files in referrers.items()
         }

@@ -1,4 +1,4 @@
-"""Carries out an operator's commands on jobs (`cfs.core.api.admin`)."""
+"""Administrative commands for jobs (`cfs.core.api.admin`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _STATE_OF = {
 
 
 class JobCommands:
-    """Carries them out."""
+    """Handles the commands that start, list and control jobs."""
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs
@@ -53,15 +53,17 @@ class JobCommands:
 
 
 async def control(jobs: Jobs, number: int, action: str, rate: int | None) -> None:
-    """Pause, resume, cancel or bound a job. Raises Malformed, NotFound, Refused."""
+    """Pause, resume, cancel or rate-limit a job. Raises Malformed, NotFound, Refused."""
     if action not in _STATE_OF:
-        raise Malformed(f"{action!r} is nothing to do with a job: {', '.join(_STATE_OF)}")
+        raise Malformed(f"{action!r} is not a job action: use {', '.join(_STATE_OF)}")
     if (action == "rate") != (rate is not None):
-        raise Malformed("a rate, 0 or more, is given with the action rate, and only with it")
+        raise Malformed(
+            "the action 'rate' needs a rate of 0 or more, and no other action accepts one"
+        )
     _check_rate(rate)
     await jobs.control(number, state=_STATE_OF[action], rate=rate)
 
 
 def _check_rate(rate: int | None) -> None:
     if rate is not None and rate < 0:
-        raise Malformed(f"a rate is a number of bytes a second, 0 without bound, not {rate}")
+        raise Malformed(f"a rate is a number of bytes per second, or 0 for no limit, not {rate}")

@@ -1,4 +1,4 @@
-"""Carries out an operator's commands on nodes, profile and settings (`cfs.core.api.admin`)."""
+"""Administrative commands for nodes, the erasure profile and cluster settings."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cfs.fs.root.replica import RootReplica
 
 
 class NodeCommands:
-    """Carries them out."""
+    """Handles the node, profile and settings commands on the root leader."""
 
     def __init__(
         self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs
@@ -51,8 +51,9 @@ class NodeCommands:
             if job.spec.get("node") in (node.name, node.node_id):
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
         if record.resting != NodeState.DRAINING:
-            raise Refused(f"{node.name} is {node.state}, it is not being drained")
-        change = commands.StateChange(node.node_id, node.state, NodeState.IN)  # or soon down again
+            raise Refused(f"{node.name} is {node.state} and is not being drained")
+        # A node that is still offline is soon marked down again.
+        change = commands.StateChange(node.node_id, node.state, NodeState.IN)
         await self._replica.propose(commands.SetStates(changes=(change,)))
         return admin.NodeName(node=node.name)
 
@@ -94,7 +95,7 @@ class NodeCommands:
         )
 
     def _changed(self, wanted: int | str, request: admin.RebalancePlan) -> Node:
-        """Give a node as it would be with another domain or weight."""
+        """Return a copy of a node with the requested failure domain or weight."""
         node = self._find(wanted).node
         if request.weight is not None and request.weight <= 0:
             raise Malformed("a weight is a number above 0")

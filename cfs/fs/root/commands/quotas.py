@@ -1,4 +1,4 @@
-"""Carries out an administrator's commands on quotas (`cfs.core.api.admin`)."""
+"""Administrative commands for quotas (`cfs.core.api.admin`)."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from cfs.fs.root.quotas import Quotas, add_up
 from cfs.fs.root.replica import RootReplica
 from cfs.net.handlers import Context, Handler
 
-JOB_LOOK_S = 0.1
+JOB_POLL_S = 0.1
 TRIES = 3
-"""Counts of a shard that clients change meanwhile."""
+"""Attempts to recount a shard that clients keep changing."""
 
 
 class QuotaCommands:
-    """Carries them out on the root leader."""
+    """Handles the quota commands on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, view: ClusterView, jobs: Jobs, paths: Paths, worker: Quotas
@@ -58,10 +58,10 @@ class QuotaCommands:
             admin.QuotaCheck: self._check,
         }
         self.handlers: Mapping[str, Handler] = {
-            "root.room": self._room,
+            "root.room": self._request_capacity,
             "root.quota": self._quota_of,
         }
-        """Methods that shards' leaders and clients call."""
+        """RPC methods that shard leaders and clients call."""
 
     async def _set(self, request: admin.QuotaSet, by: str) -> admin.QuotaJob:
         domain = _domain(request)
@@ -78,13 +78,13 @@ class QuotaCommands:
             first = QuotaPhase.MARKING if domain.kind == TREE else QuotaPhase.LIMITING
             record = QuotaRecord(domain=domain, name=request.name, phase=first)
             if domain.kind == TREE:
-                await self._check_alone(domain.id)
+                await self._check_not_nested(domain.id)
         if record.phase == QuotaPhase.CLEARING:
             raise Refused(f"the quota of {record.name} is being removed; see cfs admin jobs")
         if not given and record.version == 0:
-            raise Malformed("say what is limited: bytes, inodes, or soft limits")
+            raise Malformed("a new quota needs a limit: give bytes, inodes, or a soft limit")
         if record.phase == QuotaPhase.ACTIVE and not quotas.limits_something(record):
-            given["phase"] = QuotaPhase.LIMITING  # clients do not know of it: as when it was new
+            given["phase"] = QuotaPhase.LIMITING  # announce it to clients like a new quota
         record = await self._worker.put(record, **given)
         if record.phase == QuotaPhase.ACTIVE:
             await self._worker.renew(record)
@@ -103,11 +103,11 @@ class QuotaCommands:
         return admin.QuotaJob(job=await self._job(domain, by))
 
     async def restore(self, former: int, directory: int, *, anywhere: bool) -> None:
-        """Move the quota of a removed directory to the one that a restore put in its place.
+        """Move the quota of a removed directory to the directory that a restore created.
 
         The quota is found by the former inode or, as it may have moved before, by the path. Unless
-        it may go `anywhere`, it goes only to the path that it was set on. Returns when it is in
-        force; does nothing if it was removed, or if another quota covers the directory.
+        it may go `anywhere`, it goes only to the path that it was set on. Returns once the quota is
+        enforced. Does nothing if it was removed, or if another quota covers the directory.
         """
         domain, by = Domain(TREE, directory), "a restore"
         record = quotas.find(self._replica.state, domain)
@@ -120,21 +120,21 @@ class QuotaCommands:
             )
             if old is None:
                 return
-            await self._check_alone(directory)
+            await self._check_not_nested(directory)
             new = msgspec.structs.replace(old, domain=domain, name=path, version=0)
             record = await self._worker.put(new, phase=QuotaPhase.MARKING)
             await self._remove(admin.QuotaRemove(kind=TREE, id=old.domain.id), by)
         if record.phase in {QuotaPhase.MARKING, QuotaPhase.LIMITING}:
             number = await self._job(domain, by)
             while (job := self._jobs.find(number)).state == JobState.RUNNING:  # noqa: ASYNC110
-                await trio.sleep(JOB_LOOK_S)
+                await trio.sleep(JOB_POLL_S)
             if job.state != JobState.DONE:
                 raise Refused(
                     f"job {number}, which sets the quota of {record.name}, is {job.state}"
                 )
 
     async def restore_above(self, directory: int) -> None:
-        """Do as `restore` for a directory and those above it, which may have been created anew."""
+        """Restore the quota of a directory or of an ancestor, which may have been recreated."""
         if not (await self._paths.attributes(directory)).project:
             path = await self._paths.path_of(directory) + "/"
             old = await self._of_removed(lambda record: path.startswith(record.name + "/"))
@@ -144,11 +144,13 @@ class QuotaCommands:
                 await self.restore(old.domain.id, directory, anywhere=False)
 
     async def _of_removed(
-        self, fits: Callable[[QuotaRecord], bool], *, first: int = 0
+        self, matches: Callable[[QuotaRecord], bool], *, first: int = 0
     ) -> QuotaRecord | None:
         """Find a quota whose directory is removed: that of the inode `first`, else the newest."""
-        known = [r for r in quotas.read_all(self._replica.state) if quotas.is_tree(r) and fits(r)]
-        for record in sorted(known, key=lambda r: (r.domain.id != first, -r.version)):
+        candidates = [
+            r for r in quotas.read_all(self._replica.state) if quotas.is_tree(r) and matches(r)
+        ]
+        for record in sorted(candidates, key=lambda r: (r.domain.id != first, -r.version)):
             if record.phase == QuotaPhase.CLEARING:
                 continue
             try:
@@ -167,35 +169,35 @@ class QuotaCommands:
         spec = {"kind": domain.kind, "id": domain.id}
         return await self._jobs.start("quota", spec, started_by=by)
 
-    async def _check_alone(self, top: int) -> None:
-        """Raise Refused when a tree would lie in another, or another in it."""
-        mine = await self._above(top)
+    async def _check_not_nested(self, top: int) -> None:
+        """Raise Refused if a tree quota on `top` would nest with another tree quota."""
+        mine = await self._ancestors(top)
         for other in quotas.read_all(self._replica.state):
             if not quotas.is_tree(other):
                 continue
             if other.domain.id in mine:
                 raise _nested(f"{other.name} above it")
             try:
-                theirs = await self._above(other.domain.id)
+                theirs = await self._ancestors(other.domain.id)
             except CfsError:
-                continue  # its top is gone
+                continue  # its directory was removed
             if top in theirs:
                 raise _nested(f"{other.name} in it")
 
-    async def _above(self, ino: int) -> set[int]:
-        found = {ino}
+    async def _ancestors(self, ino: int) -> set[int]:
+        ancestors = {ino}
         while ino != ROOT_INO:
             ino = (await self._paths.attributes(ino)).parent
-            if ino in found or not ino:
+            if ino in ancestors or not ino:
                 break
-            found.add(ino)
-        return found
+            ancestors.add(ino)
+        return ancestors
 
     async def _list(self, request: admin.QuotaList, _by: str) -> admin.Quotas:
         records = {r.domain: r for r in quotas.read_all(self._replica.state)}
         used = await self._worker.used(list(records)) if records else {}
         if request.everybody:
-            used |= await self._everybody()
+            used |= await self._all_usage()
         trees = {d.id: records[d].name for d in used if d in records and d.kind == TREE}
         paths = await self._paths.paths_of(trees)
         return admin.Quotas(
@@ -205,11 +207,11 @@ class QuotaCommands:
             )
         )
 
-    async def _everybody(self) -> dict[Domain, tuple[int, int, int]]:
-        found: dict[Domain, tuple[int, int, int]] = {}
+    async def _all_usage(self) -> dict[Domain, tuple[int, int, int]]:
+        usage: dict[Domain, tuple[int, int, int]] = {}
         for shard in range(self._view.map.shard_count):
-            add_up(found, await self._counted(shard))
-        return found
+            add_up(usage, await self._counted(shard))
+        return usage
 
     async def _counted(self, shard: int) -> list[totals.UsageRow]:
         rows: list[totals.UsageRow] = []
@@ -227,15 +229,16 @@ class QuotaCommands:
         wrong: list[admin.Miscount] = []
         inodes = 0
         for shard in range(self._view.map.shard_count):
-            found, count = await self.check_shard(shard)
-            wrong += found
+            miscounts, count = await self.check_shard(shard)
+            wrong += miscounts
             inodes += count
         return admin.QuotaCounts(wrong=tuple(wrong), inodes=inodes)
 
     async def check_shard(self, shard: int) -> tuple[list[admin.Miscount], int]:
-        """Count a shard's inodes afresh; give what its counters say otherwise, and how many.
+        """Recount a shard's usage; return the wrong counters and the number of inodes.
 
-        A shard that clients change is counted again; what is left of `TRIES` is said to be busy.
+        The count is repeated if clients change the shard meanwhile. After `TRIES` attempts the
+        shard is reported as busy.
         """
         for _ in range(TRIES):
             first = await self._worker.ask(shard, totals.UsageOf(domains=()), totals.UsageRows)
@@ -264,18 +267,20 @@ class QuotaCommands:
         return [admin.Miscount(shard=shard, busy=True)], 0
 
     async def miscounted(self, shard: int) -> str | None:
-        """Say by how much a shard's counters are wrong: "" when they are not, None when busy.
+        """Describe a shard's usage counter errors: "" if there are none, None if it is busy.
 
-        By differences, for they stay the same while clients go on.
+        Errors are expressed as differences, because those stay constant while clients write.
         """
         wrong, _ = await self.check_shard(shard)
         if any(row.busy for row in wrong):
             return None
         return "; ".join(_wrong_by(row) for row in wrong)
 
-    # --- what others ask
+    # --- RPC handlers
 
-    async def _room(self, _context: Context, request: MakeRoom, _payload: Any) -> MakeRoomReply:
+    async def _request_capacity(
+        self, _context: Context, request: MakeRoom, _payload: Any
+    ) -> MakeRoomReply:
         self._replica.require()
         return MakeRoomReply(made=await self._worker.make_room(request))
 
@@ -287,14 +292,14 @@ class QuotaCommands:
             return GetQuotaReply(bytes_max=UNLIMITED, inodes_max=UNLIMITED, bytes=0, inodes=0)
         count, inodes, _ = (await self._worker.used([domain]))[domain]
         return GetQuotaReply(
-            bytes_max=_shown(record.bytes_hard, record.bytes_soft),
-            inodes_max=_shown(record.inodes_hard, record.inodes_soft),
+            bytes_max=_reported_limit(record.bytes_hard, record.bytes_soft),
+            inodes_max=_reported_limit(record.inodes_hard, record.inodes_soft),
             bytes=count,
             inodes=inodes,
         )
 
 
-def _shown(hard: int, soft: int) -> int:
+def _reported_limit(hard: int, soft: int) -> int:
     return hard if hard != UNLIMITED else soft
 
 
@@ -326,10 +331,10 @@ def _row(
 
 
 def _difference(
-    shard: int, domain: Domain, counted: tuple[int, int], found: tuple[int, int]
+    shard: int, domain: Domain, counted: tuple[int, int], actual: tuple[int, int]
 ) -> admin.Miscount:
     return admin.Miscount(
-        shard=shard, kind=NAMES[domain.kind], id=domain.id, counted=counted, found=found
+        shard=shard, kind=NAMES[domain.kind], id=domain.id, counted=counted, found=actual
     )
 
 
@@ -337,14 +342,16 @@ def _wrong_by(row: admin.Miscount) -> str:
     assert row.counted is not None
     assert row.found is not None
     size, inodes = (c - f for c, f in zip(row.counted, row.found, strict=True))
-    return f"{row.kind} {row.id} is counted with {size:+} bytes and {inodes:+} inodes"
+    return f"the usage of {row.kind} {row.id} is off by {size:+} bytes and {inodes:+} inodes"
 
 
 def _nested(which: str) -> Refused:
-    return Refused(f"{which} has a quota, and quotas of trees do not nest: remove that one first")
+    return Refused(f"{which} has a quota, and tree quotas do not nest: remove that quota first")
 
 
 def _domain(request: admin.QuotaSet | admin.QuotaRemove) -> Domain:
     if request.kind not in NAMES or request.id < 0:
-        raise Malformed("a quota is of a tree (1), a user (2) or a group (3), by its number")
+        raise Malformed(
+            "a quota applies to a tree (1), a user (2) or a group (3), identified by number"
+        )
     return Domain(request.kind, request.id)

@@ -1,4 +1,4 @@
-"""Carries out an administrator's commands on S3 access (`cfs.core.api.admin`).
+"""Administrative commands for S3 keys and bucket settings (`cfs.core.api.admin`).
 
 The table (`cfs.core.api.s3.Access`) is one secret of the root group, wrapped under the master key:
 a msgpack array [1, keys, buckets]. Only the leader changes it, one change at a time.
@@ -30,7 +30,7 @@ from cfs.net.ports import Entropy, WallClock
 SECRET = "s3"  # noqa: S105 - a name
 SECRET_PRIVATE = "s3-private"  # noqa: S105 - a name
 KEYS_MAX = 1000
-"""The table travels whole: some 200 bytes a key."""
+"""Maximum number of S3 keys. The table is sent in one message, at about 200 bytes per key."""
 BUCKETS_MAX = 1000
 _FORMAT = Format("the table of S3 access", "gateways that run keep the one they have")
 FORMAT = _FORMAT.version
@@ -40,7 +40,7 @@ _BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
 
 
 class S3Commands:
-    """Carries them out on the root leader."""
+    """Handles the S3 access commands on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, vault: Vault, clock: WallClock, entropy: Entropy
@@ -63,8 +63,8 @@ class S3Commands:
 
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
         key = Key(
-            access=self._word(20, _ACCESS_CHARACTERS),
-            secret=self._word(40, _SECRET_CHARACTERS),
+            access=self._random_string(20, _ACCESS_CHARACTERS),
+            secret=self._random_string(40, _SECRET_CHARACTERS),
             user=request.user,
             uid=request.uid,
             gid=request.gid,
@@ -79,7 +79,7 @@ class S3Commands:
 
         def add(access: Access) -> Access:
             if len(access.keys) >= KEYS_MAX:
-                raise Refused(f"there are {KEYS_MAX} keys, the most there can be; remove some")
+                raise Refused(f"the limit of {KEYS_MAX} keys is reached; remove some")
             return msgspec.structs.replace(access, keys=(*access.keys, key))
 
         await self._change(add)
@@ -117,16 +117,16 @@ class S3Commands:
         name = check_bucket_name(request.name)
 
         def put(access: Access) -> Access:
-            there = {bucket.name: bucket for bucket in access.buckets}
-            before = there.get(name, Bucket(name=name))
-            there[name] = Bucket(
+            buckets = {bucket.name: bucket for bucket in access.buckets}
+            before = buckets.get(name, Bucket(name=name))
+            buckets[name] = Bucket(
                 name=name,
                 path=before.path if request.path is None else request.path,
                 public=before.public if request.public is None else request.public,
             )
-            if len(there) > BUCKETS_MAX:
-                raise Refused(f"{BUCKETS_MAX} buckets have settings, the most there can be")
-            return msgspec.structs.replace(access, buckets=tuple(there.values()))
+            if len(buckets) > BUCKETS_MAX:
+                raise Refused(f"the limit of {BUCKETS_MAX} buckets with settings is reached")
+            return msgspec.structs.replace(access, buckets=tuple(buckets.values()))
 
         await self._change(put)
         return admin.Done()
@@ -160,7 +160,7 @@ class S3Commands:
         return admin.S3Defaults(private=request.private)
 
     async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
-        """Replace the table. Raises NotFound with `missing` when there is nothing to change."""
+        """Update the S3 access table. Raises NotFound with `missing` if nothing changes."""
         async with self._changing, self._vault.changing:
             before = read_access(self._vault, await self._replica.read())
             after = change(before)
@@ -168,8 +168,8 @@ class S3Commands:
                 raise NotFound(missing)
             await write_access(self._vault, self._replica, after)
 
-    def _word(self, length: int, characters: str) -> str:
-        """Give a random word; each character with the same chance."""
+    def _random_string(self, length: int, characters: str) -> str:
+        """Return a string of uniformly random characters."""
         word = ""
         usable = 256 - 256 % len(characters)
         while len(word) < length:
@@ -182,7 +182,7 @@ class S3Commands:
 
 
 async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:
-    """Keep the table; durable on return."""
+    """Store the S3 access table; durable on return."""
     packed = msgspec.msgpack.encode([FORMAT, access.keys, access.buckets])
     await replica.propose(commands.PutSecret(name=SECRET, blob=vault.wrap_named(SECRET, packed)))
     if access.private != _is_private(vault, replica.state):
@@ -203,7 +203,7 @@ def _is_private(vault: Vault, state: Reader) -> bool:
 
 
 def read_access(vault: Vault, state: Reader) -> Access:
-    """Open the table. Raises Corrupt, Newer."""
+    """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
     try:
         packed = vault.open_named(state, SECRET)
     except NotFound:
@@ -215,7 +215,9 @@ def read_access(vault: Vault, state: Reader) -> Access:
 
 
 def check_bucket_name(name: str) -> str:
-    """Give a name back, unless no client could ask for it: then raise Malformed."""
+    """Return a bucket name unchanged. Raises Malformed if no S3 client could request it."""
     if not _BUCKET.fullmatch(name) or name in {".", ".."}:
-        raise Malformed(f"{name!r} is no bucket's name: letters, digits, '.', '-' and '_' make one")
+        raise Malformed(
+            f"{name!r} is not a valid bucket name: use letters, digits, '.', '-' and '_'"
+        )
     return name

@@ -1,4 +1,4 @@
-"""Carries out an administrator's commands on snapshots and trash (`cfs.core.api.admin`)."""
+"""Administrative commands for snapshots and the trash (`cfs.core.api.admin`)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cfs.fs.root.snapshots import Snapshots
 
 
 class SnapshotCommands:
-    """Carries them out on the root leader."""
+    """Handles the snapshot and trash commands on the root leader."""
 
     def __init__(self, replica: RootReplica, worker: Snapshots) -> None:
         self._replica = replica
@@ -60,14 +60,14 @@ class SnapshotCommands:
         return admin.Kept(keep=request.keep, local=local, local_remains=remains)
 
     def _has_local_schedule(self, scope: int) -> bool:
-        known = snapshots.read_schedules(self._replica.state, local=True)
-        return any(one.scope == scope for one in known)
+        schedules = snapshots.read_schedules(self._replica.state, local=True)
+        return any(schedule.scope == scope for schedule in schedules)
 
     def _refuse_at_secondary(self, fact: str) -> None:
         if primary := sites.follows(self._replica.state):
             raise Refused(
-                f"{self._replica.cluster().name} follows {primary}, and {fact}: for a replicated "
-                f"one, run this at {primary}"
+                f"{self._replica.cluster().name} is a secondary of {primary}, and "
+                f"{fact}: for a replicated one, run this at {primary}"
             )
 
     async def _trash_keep(self, request: admin.TrashKeep, _by: str) -> admin.TrashKept:

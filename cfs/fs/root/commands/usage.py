@@ -1,4 +1,4 @@
-"""What all nodes were asked for lately, added up (`cfs admin top`)."""
+"""Sums the recent request statistics of all nodes (`cfs admin top`)."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 from cfs.net.usage import OTHERS
 
-ASK_S = 2.0
+CALL_TIMEOUT_S = 2.0
 ROWS_MAX = 20
 
 
 class UsageOfAll:
-    """Asks and adds."""
+    """Collects and sums the request statistics of all nodes."""
 
     def __init__(self, *, view: ClusterView, calls: Calls, paths: Paths) -> None:
         self._view = view
@@ -27,14 +27,14 @@ class UsageOfAll:
         self._paths = paths
 
     async def gather(self) -> Usage:
-        """Give rows by dimension, the busiest first; rates are a second."""
+        """Return the busiest rows of each dimension, with rates per second."""
         replies: dict[str, UsageReply] = {}
         silent: list[str] = []
 
-        async def ask(node: int, name: str) -> None:
+        async def fetch(node: int, name: str) -> None:
             try:
                 replies[name], _ = await self._calls.call(
-                    node, "node.usage", GetUsage(), timeout_s=ASK_S
+                    node, "node.usage", GetUsage(), timeout_s=CALL_TIMEOUT_S
                 )
             except CfsError:
                 silent.append(name)
@@ -42,7 +42,7 @@ class UsageOfAll:
         async with open_tasks() as nursery:
             for node in self._view.map.nodes:
                 if node.state != NodeState.OUT:
-                    nursery.start_soon(ask, node.node_id, node.name)
+                    nursery.start_soon(fetch, node.node_id, node.name)
         sums = _sums(replies)
 
         def busiest(dimension: str) -> tuple[UsageRow, ...]:
@@ -68,22 +68,22 @@ def _sums(replies: dict[str, UsageReply]) -> dict[tuple[str, str], UsageRow]:
     sums: dict[tuple[str, str], dict[str, float]] = {}
     for reply in replies.values():
         for row in reply.rows:
-            into = sums.setdefault(
+            total = sums.setdefault(
                 (row.dimension, row.key),
                 {"ops": 0.0, "bytes_in": 0.0, "bytes_out": 0.0, "seconds": 0.0, "count": 0.0},
             )
-            into["ops"] += row.count / reply.window_s
-            into["bytes_in"] += row.bytes_in / reply.window_s
-            into["bytes_out"] += row.bytes_out / reply.window_s
-            into["seconds"] += row.seconds
-            into["count"] += row.count
+            total["ops"] += row.count / reply.window_s
+            total["bytes_in"] += row.bytes_in / reply.window_s
+            total["bytes_out"] += row.bytes_out / reply.window_s
+            total["seconds"] += row.seconds
+            total["count"] += row.count
     return {
         (dimension, key): UsageRow(
             key=key,
-            ops=round(into["ops"], 1),
-            bytes_in=round(into["bytes_in"], 1),
-            bytes_out=round(into["bytes_out"], 1),
-            latency_ms=round(1000 * into["seconds"] / max(1.0, into["count"]), 3),
+            ops=round(total["ops"], 1),
+            bytes_in=round(total["bytes_in"], 1),
+            bytes_out=round(total["bytes_out"], 1),
+            latency_ms=round(1000 * total["seconds"] / max(1.0, total["count"]), 3),
         )
-        for (dimension, key), into in sums.items()
+        for (dimension, key), total in sums.items()
     }

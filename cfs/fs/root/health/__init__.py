@@ -1,11 +1,11 @@
-"""How the cluster is.
+"""Failure detection and cluster health.
 
-detector    decides who is down, back, or out
-status      puts the cluster's condition in words and figures, from:
-conditions    what can be wrong, each in one sentence
-kinds         what sentences of one kind have in common: alerts are made of that
-survival      how many further losses is survived now
-lag           which metadata replicas fall behind
-skew          whose clock is wrong
-exposure      the state of replication
+detector     decides which nodes are down, back or out
+status       builds the cluster status from the modules below
+conditions   detects problems and describes each in one sentence
+kinds        the kinds of problems, from which alerts are generated
+survival     how many more node failures the cluster can survive
+lag          detects lagging metadata replicas
+skew         detects clock skew
+replication  the state of replication between sites
 """

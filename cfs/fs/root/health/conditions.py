@@ -1,8 +1,9 @@
-"""What can be wrong with a cluster, each in one sentence that an operator can act on.
+"""Detects cluster problems and describes each in one sentence that an operator can act on.
 
-Every sentence names the object, the fact, and what to do. Pure: from the map, the heartbeats and
-the root group's records. What lowers redundancy, reachability or safety is a *trouble* and makes
-the cluster `degraded`; the rest are *notes*. Which is which, `status` decides.
+Every sentence names the object, the fact and the next action. The functions are pure: they read the
+map, the heartbeats and the root group's records. A problem that lowers redundancy, reachability or
+safety is a *trouble* and makes the cluster `degraded`; the others are *notes*. `status` classifies
+them.
 """
 
 from __future__ import annotations
@@ -32,191 +33,205 @@ from cfs.fs.root.jobs.keeper import lacks_fragments
 NAMES_MAX = 5
 REPAIR = "repair"
 RELINK = "relink"
-HEARD_MS = 3000
+HEARTBEAT_AGE_MS_MAX = 3000
 REPORTS = 2
-"""A node that so many others cannot reach is not counted on."""
+"""A node counts as unavailable once this many other nodes cannot reach it."""
 DAY_MS = 86_400_000
 CERTIFICATE_MS = 5 * DAY_MS
-"""Certificates are renewed at half of their life: one with so little left is not being renewed."""
-_AWAY = (NodeState.DOWN, NodeState.OUT)
+"""Remaining certificate lifetime below which renewal, due at half-life, must be failing."""
+_OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _EXPECTED = (NodeState.IN, NodeState.DRAINING)
 MIXED = "most nodes run"
-"""How that line begins; `cfs status` adds it where the leader is too old to."""
+"""Prefix of the mixed-versions line, which `cfs status` adds if an older leader omits it."""
 
 
 def listed(names: Iterable[str]) -> str:
-    """Write names one after another: the first few, and how many more there are."""
-    every = list(names)
-    more = len(every) - NAMES_MAX
-    return ", ".join(every[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+    """Join the first few names with commas, and add how many more there are."""
+    all_names = list(names)
+    more = len(all_names) - NAMES_MAX
+    return ", ".join(all_names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 def problems(
-    known: ClusterMap, nodes: Sequence[NodeStatus], silent_shards: Iterable[int],
+    cluster_map: ClusterMap, nodes: Sequence[NodeStatus], silent_shards: Iterable[int],
     outgrown: Mapping[tuple[str, str], str],
 ) -> tuple[Problem, ...]:  # fmt: skip
-    """Name what the map and the nodes' states show, most severe first.
+    """Return the problems that the map and the node states show, most severe first.
 
-    `outgrown`: by role and name, the software of nodes that call and are too old to be let in.
+    `outgrown` holds, by role and name, the versions of nodes that were refused as too old.
     """
-    found = [
+    result = [
         Problem(kinds.SHARD_SILENT, f"shard {s} has no leader: bring its metadata nodes back")
         for s in silent_shards
     ]
-    state_of = {n.node_id: n.state for n in known.nodes}
-    for group in known.groups:
-        total, down = len(group.voters), sum(state_of.get(v) in _AWAY for v in group.voters)
+    state_of = {n.node_id: n.state for n in cluster_map.nodes}
+    for group in cluster_map.groups:
+        total, down = len(group.voters), sum(state_of.get(v) in _OFFLINE for v in group.voters)
         if total and 2 * down >= total:
-            said = (
-                f"{group_name(group.group)} has no quorum: {down} of {total} replicas are down, "
-                "start their metadata nodes"
+            message = (
+                f"{group_name(group.group)} has no quorum: {down} of {total} replicas "
+                "are down; start their metadata nodes"
             )
-            found.append(Problem(kinds.QUORUM_LOST, said))
-    found += _away(known, nodes, outgrown)
+            result.append(Problem(kinds.QUORUM_LOST, message))
+    result += _offline_nodes(cluster_map, nodes, outgrown)
     unheard = [n.name for n in nodes if n.seen_ms_ago is None and n.state in _EXPECTED]
     if unheard:
-        said = (
-            f"{len(unheard)} nodes were not heard of since this leader took over "
-            f"({listed(unheard)}): wait a moment"
+        message = (
+            f"{len(unheard)} nodes have sent no heartbeat to the new root leader "
+            f"({listed(unheard)}): wait a few seconds"
         )
-        found.append(Problem(kinds.NODE_UNHEARD, said))
-    found += [
+        result.append(Problem(kinds.NODE_UNHEARD, message))
+    result += [
         Problem(
             kinds.NODE_NOT_STARTED,
-            f"{n.role} node {n.name} has joined and was not heard of yet: start it at {n.address}",
+            (
+                f"{n.role} node {n.name} has joined but has sent no heartbeat yet: start it "
+                f"at {n.address}"
+            ),
         )
         for n in nodes
         if n.state == NodeState.JOINING
     ]
-    found += _replica_problems(known, nodes)
-    found += _storage_problems(known, nodes)
-    return tuple(found)
+    result += _replica_problems(cluster_map, nodes)
+    result += _storage_problems(cluster_map, nodes)
+    return tuple(result)
 
 
-def _away(
-    known: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
+def _offline_nodes(
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> list[Problem]:
-    """Name the nodes that are down, or out and still needed: one by one while they are few."""
-    held = {node_id for members in known.placement for node_id in members}
-    held |= {node_id for group in known.groups for node_id in group.voters}
-    alike: dict[tuple[str, str, bool], list[NodeStatus]] = {}
-    found: list[Problem] = []
+    """Report nodes that are down, or out but still needed; individually if they are few."""
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    held |= {node_id for group in cluster_map.groups for node_id in group.voters}
+    grouped: dict[tuple[str, str, bool], list[NodeStatus]] = {}
+    result: list[Problem] = []
     for node in nodes:
         needed = node.node_id in held
         if node.state != NodeState.DOWN and not (node.state == NodeState.OUT and needed):
             continue
         if software := outgrown.get((node.role, node.name)):
             kind = kinds.NODE_DOWN if node.state == NodeState.DOWN else kinds.NODE_OUT
-            said = _refused(software, known.level)
-            found.append(Problem(kind, f"{node.role} node {node.name} ({node.address}) {said}"))
+            message = _refused(software, cluster_map.level)
+            result.append(Problem(kind, f"{node.role} node {node.name} ({node.address}) {message}"))
         else:
-            alike.setdefault((node.role, node.state, needed), []).append(node)
-    for (role, state, needed), which in alike.items():
+            grouped.setdefault((node.role, node.state, needed), []).append(node)
+    for (role, state, needed), affected in grouped.items():
         kind = kinds.NODE_DOWN if state == NodeState.DOWN else kinds.NODE_OUT
-        cure = "replace {}" if needed else "remove {} (cfs admin node remove)"
-        if len(which) > NAMES_MAX:
-            named = listed(n.name for n in which)
-            said = f"{len(which)} {role} nodes are {state} ({named}): start them or "
-            found.append(Problem(kind, said + cure.format("them")))
+        remedy = "replace {}" if needed else "remove {} (cfs admin node remove)"
+        if len(affected) > NAMES_MAX:
+            named = listed(n.name for n in affected)
+            message = f"{len(affected)} {role} nodes are {state} ({named}): start them or "
+            result.append(Problem(kind, message + remedy.format("them")))
         else:
-            advice = f"is {state}: start it or {cure.format('it')}"
-            found += [Problem(kind, f"{role} node {n.name} ({n.address}) {advice}") for n in which]
-    return found
+            advice = f"is {state}: start it or {remedy.format('it')}"
+            result += [
+                Problem(kind, f"{role} node {n.name} ({n.address}) {advice}") for n in affected
+            ]
+    return result
 
 
 def _refused(software: str, level: int) -> str:
     return (
-        f"is refused, as cfs {software} is too old for level {level}: install there what the other "
-        "nodes run"
+        f"is refused, as cfs {software} is too old for feature level {level}: install "
+        "the release that the other nodes run"
     )
 
 
 def reports(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
-    """Gather the nodes that are heard and that others cannot reach: who tried, and the errors."""
-    heard = {
+    """Return the probe errors for running but unreachable nodes, by target and prober."""
+    alive = {
         n.node_id: n.heartbeat
         for n in nodes
-        if n.heartbeat is not None and n.seen_ms_ago is not None and n.seen_ms_ago < HEARD_MS
+        if n.heartbeat is not None
+        and n.seen_ms_ago is not None
+        and n.seen_ms_ago < HEARTBEAT_AGE_MS_MAX
     }
-    found: dict[int, dict[int, str]] = {}
-    for node_id, heartbeat in heard.items():
+    errors: dict[int, dict[int, str]] = {}
+    for node_id, heartbeat in alive.items():
         for other, error in heartbeat.unreached.items():
-            if other in heard:
-                found.setdefault(other, {})[node_id] = error
-    return found
+            if other in alive:
+                errors.setdefault(other, {})[node_id] = error
+    return errors
 
 
-def shut(found: Mapping[int, Mapping[int, str]]) -> set[int]:
-    """Give the nodes that are not to be counted on, by `reports`."""
-    return {node_id for node_id, by in found.items() if len(by) >= REPORTS}
+def shut(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
+    """Return the nodes that at least `REPORTS` other nodes cannot reach."""
+    return {node_id for node_id, by in errors.items() if len(by) >= REPORTS}
 
 
 def unreachable(
-    nodes: Iterable[NodeStatus], found: Mapping[int, Mapping[int, str]]
+    nodes: Iterable[NodeStatus], errors: Mapping[int, Mapping[int, str]]
 ) -> tuple[Problem, ...]:
-    """Name, by `reports`, the nodes that others cannot reach; one sentence for the same callers."""
-    known = {n.node_id: n for n in nodes}
-    alike: dict[tuple[int, ...], list[int]] = {}
-    for node_id, by in sorted(found.items()):
-        alike.setdefault(tuple(sorted(by)), []).append(node_id)
+    """Report unreachable nodes, with one sentence for each set of probers."""
+    by_id = {n.node_id: n for n in nodes}
+    grouped: dict[tuple[int, ...], list[int]] = {}
+    for node_id, by in sorted(errors.items()):
+        grouped.setdefault(tuple(sorted(by)), []).append(node_id)
     return tuple(
         Problem(
             kinds.NODE_UNREACHABLE,
-            f"{listed(known[c].name for c in callers)} cannot reach "
-            f"{listed(f'{known[n].name} at {known[n].address}' for n in others)}, though it runs: "
-            "see that it listens on an address that others can use (ss -ltn and /etc/hosts there), "
-            f"and the firewall ({found[others[0]][callers[0]]})",
+            f"{listed(by_id[c].name for c in callers)} cannot reach "
+            f"{listed(f'{by_id[n].name} at {by_id[n].address}' for n in others)}, which is up: "
+            "check that it listens on an address that others can use (ss -ltn, /etc/hosts), "
+            f"and check the firewall ({errors[others[0]][callers[0]]})",
         )
-        for callers, others in alike.items()
+        for callers, others in grouped.items()
     )
 
 
 def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
-    """Say which replicas of a metadata node are behind, do not vote, or do not commit."""
-    doubtful = sum(g.role == "doubtful" for g in heartbeat.groups)
-    found = [
+    """Report the replicas of a metadata node that lag, are recovering or cannot commit."""
+    recovering = sum(g.role == "doubtful" for g in heartbeat.groups)
+    result = [
         Problem(
             kinds.GROUP_STUCK,
-            f"{group_name(group)} does not commit, though metadata node {name} leads it: see that "
-            "its other replicas run and reach each other, and their disks",
+            (
+                f"{group_name(group)} does not commit, although metadata node {name} is its "
+                "leader: check that its other replicas are running and connected, and "
+                "check their disks"
+            ),
         )
         for group in lag.stuck
     ]
-    if doubtful:
-        said = (
-            f"metadata node {name} does not vote in {doubtful} groups: it lost the end of its log, "
-            "and catches up from the others"
+    if recovering:
+        message = (
+            f"metadata node {name} is recovering in {recovering} groups, where it may "
+            "have lost the end of its log and its vote counts only in a unanimous "
+            "election: keep the other metadata nodes running until it has caught up"
         )
-        found.append(Problem(kinds.REPLICA_DOUBTFUL, said))
+        result.append(Problem(kinds.REPLICA_DOUBTFUL, message))
     if lag.late:
-        said = (
+        message = (
             f"metadata node {name} is behind in {len(lag.late)} groups, by up to "
-            f"{max(lag.late.values())} entries: see its load, its disk and its log if that lasts"
+            f"{max(lag.late.values())} entries: if this persists, check its load, disk "
+            "and log"
         )
-        found.append(Problem(kinds.REPLICA_LATE, said))
-    return tuple(found)
+        result.append(Problem(kinds.REPLICA_LATE, message))
+    return tuple(result)
 
 
 def open_findings(kv: Reader) -> tuple[Problem, ...]:
-    """Name what scrub and fsck found and nothing has mended."""
-    found = [f.kind for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
-    if not found:
+    """Report unrepaired findings of scrub and fsck."""
+    open_kinds = [f.kind for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
+    if not open_kinds:
         return ()
-    counts = ", ".join(f"{found.count(k)} {k}" for k in sorted(set(found)))
+    counts = ", ".join(f"{open_kinds.count(k)} {k}" for k in sorted(set(open_kinds)))
     if more := findings.overflow(kv):
-        counts += f"; {more} more were not kept"
-    said = f"{len(found)} faults are open ({counts}): see cfs admin findings --files"
-    return (Problem(kinds.DAMAGE_OPEN, said),)
+        counts += f"; {more} more were not recorded"
+    message = f"{len(open_kinds)} faults are open ({counts}): see cfs admin findings --files"
+    return (Problem(kinds.DAMAGE_OPEN, message),)
 
 
 def refused_reads(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Name nodes whose disks gave wrong bytes; scrub mended them, or they are findings."""
+    """Report nodes whose disks returned corrupt data, whether repaired or not."""
     stores = [(n.name, n.heartbeat.store) for n in nodes if n.heartbeat is not None]
     return tuple(
         Problem(
             kinds.READS_REFUSED,
-            f"storage node {name} refused {stat.corrupt_reads} reads for wrong checksums, "
-            f"{stat.scrub_repaired} fragments were written anew: check its disks",
+            (
+                f"storage node {name} had {stat.corrupt_reads} checksum errors on reads, "
+                f"and {stat.scrub_repaired} fragments were repaired: check its disks"
+            ),
         )
         for name, stat in stores
         if stat is not None and stat.corrupt_reads
@@ -224,40 +239,43 @@ def refused_reads(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
 
 
 def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[Problem, ...]:
-    """Name the disks above the two watermarks, the fullest first; what is full is a problem."""
-    found: list[tuple[float, Problem]] = []
+    """Report disks above the warning or critical watermark, fullest first."""
+    result: list[tuple[float, Problem]] = []
     for node in nodes:
         stat = node.heartbeat.store if node.heartbeat is not None else None
         for disk in stat.disks if stat is not None else ():
             used = used_of(disk)
-            said = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
+            message = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
             if used >= settings.critical_share:
-                said += "delete something or add storage NOW"
-                found.append((used, Problem(kinds.DISK_CRITICAL, said)))
+                message += "delete data or add storage NOW"
+                result.append((used, Problem(kinds.DISK_CRITICAL, message)))
             elif used >= settings.warn_share:
-                said += "add storage before it is full"
-                found.append((used, Problem(kinds.DISK_FILLING, said)))
-    return tuple(text for _, text in sorted(found, reverse=True))
+                message += "add storage before it is full"
+                result.append((used, Problem(kinds.DISK_FILLING, message)))
+    return tuple(text for _, text in sorted(result, reverse=True))
 
 
-def repairs(known: ClusterMap) -> tuple[Problem, ...]:
-    """Say how many placement groups are not whole."""
-    out = {n.node_id for n in known.nodes if n.state == NodeState.OUT}
-    broken = sum(not out.isdisjoint(members) for members in known.placement)
+def repairs(cluster_map: ClusterMap) -> tuple[Problem, ...]:
+    """Report how many placement groups have a member that is out."""
+    out = {n.node_id for n in cluster_map.nodes if n.state == NodeState.OUT}
+    broken = sum(not out.isdisjoint(members) for members in cluster_map.placement)
     if not broken:
         return ()
-    said = f"{broken} placement groups lack a member that is out: see cfs admin jobs"
-    return (Problem(kinds.GROUPS_INCOMPLETE, said),)
+    message = (
+        f"{broken} placement groups have a member that is out: follow the repair with cfs "
+        "admin jobs"
+    )
+    return (Problem(kinds.GROUPS_INCOMPLETE, message),)
 
 
 def held_repairs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
-    """Name the repairs that wait for an administrator: nobody starts another meanwhile."""
+    """Report failed or paused repair jobs, which keep new repairs from starting."""
     return tuple(
         Problem(
             kinds.REPAIR_HELD,
             f"job {j.number} (repair) {'failed' if j.state == JobState.FAILED else 'is paused'}"
             + (f" ({j.last_error})" if j.last_error else "")
-            + f", and what was lost is not made anew: cfs admin job resume {j.number}",
+            + f", so lost fragments are not being rebuilt: run cfs admin job resume {j.number}",
         )
         for j in jobs
         if j.kind == REPAIR and j.state in (JobState.FAILED, JobState.PAUSED)
@@ -265,7 +283,7 @@ def held_repairs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
 
 
 def stopped_jobs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
-    """Name the other jobs that wait for an administrator."""
+    """Report failed jobs other than repair and relink."""
     return tuple(
         Problem(
             kinds.JOB_FAILED,
@@ -278,101 +296,110 @@ def stopped_jobs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
 
 
 def not_kept(kv: Reader, workers: Iterable[WorkerStatus], now_ms: int) -> tuple[Problem, ...]:
-    """Say which promises about snapshots, trash and quotas the leader's workers fail to keep."""
+    """Report failures of snapshot schedules, trash retention and soft quota monitoring."""
     errors = {w.name: w.last_error for w in workers if w.last_error}
-    found = []
+    result = []
     if error := errors.get("snapshots"):
         due = snapshots.due(kv, now_ms, local=True)
         due += [] if sites.follows(kv) else snapshots.due(kv, now_ms)
-        if late := sorted({one.path or "/" for one, _ in due}):
-            said = f"snapshots that the schedules of {listed(late)} want fail: {error}"
-            found.append(Problem(kinds.SNAPSHOTS_LATE, said))
+        if late := sorted({schedule.path or "/" for schedule, _ in due}):
+            message = f"scheduled snapshots of {listed(late)} are failing: {error}"
+            result.append(Problem(kinds.SNAPSHOTS_LATE, message))
         if not snapshots.trash(kv).told and not sites.follows(kv):
-            said = f"not every shard knows how long the trash keeps what is removed: {error}"
-            found.append(Problem(kinds.TRASH_UNTOLD, said))
+            message = f"the trash retention period has not reached every shard: {error}"
+            result.append(Problem(kinds.TRASH_UNTOLD, message))
     if error := errors.get("quotas"):
-        said = f"soft limits of quotas are not watched: {error}"
-        found.append(Problem(kinds.QUOTAS_UNWATCHED, said))
-    return tuple(found)
+        message = f"soft quota limits are not being monitored: {error}"
+        result.append(Problem(kinds.QUOTAS_UNWATCHED, message))
+    return tuple(result)
 
 
 def expiring(kv: Reader, nodes: Iterable[NodeStatus], now_ms: int) -> tuple[Problem, ...]:
-    """Name the nodes that run and do not renew their certificate, which soon ends."""
-    heard = {n.node_id for n in nodes if n.heartbeat is not None and n.state in _EXPECTED}
-    found: list[Problem] = []
+    """Report running nodes whose certificate expires soon and has not been renewed."""
+    alive = {n.node_id for n in nodes if n.heartbeat is not None and n.state in _EXPECTED}
+    result: list[Problem] = []
     for record in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = record.node
         key = records.long_key(records.CERTIFICATE_PREFIX, node.serial)
-        certificate = records.get(kv, CertificateRecord, key) if node.node_id in heard else None
+        certificate = records.get(kv, CertificateRecord, key) if node.node_id in alive else None
         if certificate is not None and certificate.expires_ms - now_ms < CERTIFICATE_MS:
             days = max(0, certificate.expires_ms - now_ms) // DAY_MS
-            said = (
-                f"the certificate of {node.role} node {node.name} ends in {days} days and was not "
-                "renewed: see its log, and start it anew"
+            message = (
+                f"the certificate of {node.role} node {node.name} expires in {days} "
+                "days and was not renewed: check the node's log and restart it"
             )
-            found.append(Problem(kinds.CERTIFICATE_ENDING, said))
-    return tuple(found)
+            result.append(Problem(kinds.CERTIFICATE_ENDING, message))
+    return tuple(result)
 
 
 def versions(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Say who runs another version than most: an upgrade that is not finished."""
+    """Report nodes whose version differs from the majority's, as in an unfinished upgrade."""
     running: dict[str, list[str]] = {}
     for node in nodes:
         if node.heartbeat is not None and node.state in _EXPECTED:
             running.setdefault(node.heartbeat.version, []).append(node.name)
     if len(running) < 2:
         return ()
-    usual = max(sorted(running), key=lambda version: len(running[version]))
-    others = [f"{v} on {listed(who)}" for v, who in sorted(running.items()) if v != usual]
-    said = f"most nodes run version {usual}, but {'; '.join(others)}: finish the upgrade"
-    return (Problem(kinds.VERSIONS_DIFFER, said),)
+    majority = max(sorted(running), key=lambda version: len(running[version]))
+    others = [f"{v} on {listed(names)}" for v, names in sorted(running.items()) if v != majority]
+    message = f"most nodes run version {majority}, but {'; '.join(others)}: finish the upgrade"
+    return (Problem(kinds.VERSIONS_DIFFER, message),)
 
 
-def other_forms(known: ClusterMap) -> Problem:
-    """Say that not everything has the profile's form."""
+def other_forms(cluster_map: ClusterMap) -> Problem:
+    """Report that some data may not be encoded with the current erasure profile."""
     return Problem(
         kinds.PROFILE_UNFINISHED,
-        f"some data may not have the form of the profile {known.profile.data}+"
-        f"{known.profile.parity} yet, and survive fewer losses: it is rewritten when every node is "
-        "there (cfs admin jobs)",
+        (
+            "some data may not use the erasure profile "
+            f"{cluster_map.profile.data}+{cluster_map.profile.parity} yet and may survive fewer "
+            "failures: it is re-encoded once all nodes are up (cfs admin jobs)"
+        ),
     )
 
 
-def notices(known: ClusterMap, outgrown: Mapping[tuple[str, str], str]) -> tuple[Problem, ...]:
-    """Name what the cluster's own making limits; it is as healthy as it can be."""
-    return _few_metas(known) + _empty_nodes(known, outgrown)
+def notices(
+    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+) -> tuple[Problem, ...]:
+    """Report limits of the cluster's layout, which do not lower its health."""
+    return _few_metas(cluster_map) + _empty_nodes(cluster_map, outgrown)
 
 
-def _empty_nodes(known: ClusterMap, outgrown: Mapping[tuple[str, str], str]) -> tuple[Problem, ...]:
-    """Name storage nodes that hold nothing: new ones, drained ones, lost ones."""
-    held = {node_id for members in known.placement for node_id in members}
-    said = {
-        NodeState.IN: "holds nothing yet: cfs admin rebalance",
-        NodeState.DRAINING: "is drained: cfs admin node remove",
-        NodeState.OUT: "is out and everything is elsewhere: start it, or cfs admin node remove",
+def _empty_nodes(
+    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+) -> tuple[Problem, ...]:
+    """Report storage nodes without data: new, drained or lost nodes."""
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    messages = {
+        NodeState.IN: "holds no data yet: run cfs admin rebalance",
+        NodeState.DRAINING: "is drained: run cfs admin node remove",
+        NodeState.OUT: "is out and its data was rebuilt: start it, or run cfs admin node remove",
     }
-    empty = [n for n in known.nodes if n.role == Role.STORAGE and n.node_id not in held]
-    found = []
+    empty = [n for n in cluster_map.nodes if n.role == Role.STORAGE and n.node_id not in held]
+    result = []
     for node in empty if held else ():
         software = outgrown.get((node.role, node.name)) if node.state == NodeState.OUT else None
-        if software or node.state in said:
-            what = _refused(software, known.level) if software else said[node.state]
-            found.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {what}"))
-    return tuple(found)
+        if software or node.state in messages:
+            message = _refused(software, cluster_map.level) if software else messages[node.state]
+            result.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {message}"))
+    return tuple(result)
 
 
-def _few_metas(known: ClusterMap) -> tuple[Problem, ...]:
-    metas = sum(n.role == Role.META and n.state != NodeState.OUT for n in known.nodes)
+def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
+    metas = sum(n.role == Role.META and n.state != NodeState.OUT for n in cluster_map.nodes)
     if metas >= REPLICAS:
         return ()
-    said = f"{metas} metadata nodes: metadata survives the loss of one only from 3 on, add some"
-    return (Problem(kinds.METAS_FEW, said),)
+    message = (
+        f"the cluster has only {metas} of the 3 metadata nodes needed to survive a failure: "
+        "add metadata nodes"
+    )
+    return (Problem(kinds.METAS_FEW, message),)
 
 
-def _replica_problems(known: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
-    """Count replicas that are planned and do not vote yet, and groups that have too few."""
-    metas = sum(n.role == Role.META and n.state == NodeState.IN for n in known.nodes)
-    short = sum(len(g.voters) < size_of(g.group, metas) for g in known.groups)
+def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
+    """Report full metadata disks, replicas being built and groups with too few replicas."""
+    metas = sum(n.role == Role.META and n.state == NodeState.IN for n in cluster_map.nodes)
+    short = sum(len(g.voters) < size_of(g.group, metas) for g in cluster_map.groups)
     voting = {
         n.node_id: {g.group for g in n.heartbeat.groups if g.role != "learner"}
         for n in nodes
@@ -380,101 +407,110 @@ def _replica_problems(known: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Pr
     }
     building = sum(
         voter in voting and group.group not in voting[voter]
-        for group in known.groups
+        for group in cluster_map.groups
         for voter in group.voters
     )
-    found = [
+    result = [
         Problem(
             kinds.META_DISK_FULL,
-            f"the disk of metadata node {n.name} is full ({n.heartbeat.full}): free space there; "
-            "until then others lead and it keeps nothing new",
+            (
+                f"the disk of metadata node {n.name} is full ({n.heartbeat.full}): free "
+                "some space on it; until then the node stores no changes and other nodes "
+                "lead its groups"
+            ),
         )
         for n in nodes
         if n.heartbeat is not None and n.heartbeat.full and n.state in _EXPECTED
     ]
     if short:
-        said = f"{short} Raft groups have fewer replicas than they should: wait a moment"
-        found.append(Problem(kinds.REPLICAS_FEW, said))
+        message = f"{short} Raft groups have too few replicas: wait while more are added"
+        result.append(Problem(kinds.REPLICAS_FEW, message))
     if building:
-        said = f"{building} metadata replicas are being built: wait a moment"
-        found.append(Problem(kinds.REPLICAS_BUILDING, said))
-    return found
+        message = f"{building} metadata replicas are being built: wait until they have caught up"
+        result.append(Problem(kinds.REPLICAS_BUILDING, message))
+    return result
 
 
-def _storage_problems(known: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
-    found: list[Problem] = []
+def _storage_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
+    result: list[Problem] = []
     alive = {
         n.domain
-        for n in known.nodes
+        for n in cluster_map.nodes
         if n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
     }
-    profile = known.profile
+    profile = cluster_map.profile
     if len(alive) <= profile.parity:
-        said = (
-            f"{len(alive)} storage domains are in and writes need {profile.parity + 1}: "
-            "writes wait, add or start storage nodes"
+        message = (
+            f"{len(alive)} storage failure domains are available and writes need "
+            f"{profile.parity + 1}: writes are blocked until you add or start storage "
+            "nodes"
         )
-        found.append(Problem(kinds.WRITES_WAIT, said))
+        result.append(Problem(kinds.WRITES_WAIT, message))
     elif len(alive) < profile.total:
-        said = (
-            f"{len(alive)} storage domains are in, the profile {profile.data}+{profile.parity} "
-            f"needs {profile.total}: new data is replicated {profile.parity + 1} times until "
-            "you add or start storage nodes"
+        message = (
+            f"{len(alive)} storage failure domains are available and the profile "
+            f"{profile.data}+{profile.parity} needs {profile.total}: new data is "
+            f"replicated {profile.parity + 1} times until you add or start storage nodes"
         )
-        found.append(Problem(kinds.PROFILE_UNFILLED, said))
+        result.append(Problem(kinds.PROFILE_UNFILLED, message))
     for node in nodes:
         stat = node.heartbeat.store if node.heartbeat is not None else None
         if stat is None:
             continue
         if stat.full:
-            said = f"storage node {node.name} is full: add capacity or delete data"
-            found.append(Problem(kinds.STORAGE_FULL, said))
-        found += [
+            message = f"storage node {node.name} is full: add capacity or delete data"
+            result.append(Problem(kinds.STORAGE_FULL, message))
+        result += [
             Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}")
             for warning in stat.warnings
         ]
-    return found
+    return result
 
 
-def disks_lacking(record: NodeRecord, shown: StoreStat) -> int:
-    """Count the disks with fragments of a node that it does not show, or that have failed."""
-    usable = shown.usable_disks
+def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
+    """Count a node's data disks that are missing or have failed."""
+    usable = stats.usable_disks
     return sum(disk not in usable for disk in record.disks)
 
 
 def missing_disks(
-    known: Iterable[NodeRecord], nodes: Iterable[NodeStatus], settings: SettingsRecord
+    node_records: Iterable[NodeRecord], nodes: Iterable[NodeStatus], settings: SettingsRecord
 ) -> tuple[Problem, ...]:
-    """Name the storage nodes that run without disks that hold fragments of theirs."""
+    """Report storage nodes that are running without some of their data disks."""
     stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
     return tuple(
         Problem(
             kinds.DISK_MISSING,
-            f"storage node {r.node.name} lacks {count} of {len(r.disks)} disks with its data: "
-            "mount them, or give them up (cfs node replace-disk); what they held is made anew from "
-            f"the others {settings.grace_s:.0f} s after they were missed (cfs admin jobs)",
+            (
+                f"storage node {r.node.name} lacks {count} of {len(r.disks)} disks with its "
+                "data: mount them, or replace them (cfs node replace-disk); their data is "
+                f"rebuilt from other nodes {settings.grace_s:.0f} s after they went missing "
+                "(cfs admin jobs)"
+            ),
         )
-        for r in known
+        for r in node_records
         if r.node.state in _EXPECTED
-        and (shown := stores.get(r.node.node_id)) is not None
-        and (count := disks_lacking(r, shown))
+        and (stats := stores.get(r.node.node_id)) is not None
+        and (count := disks_lacking(r, stats))
     )
 
 
 def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Name the storage nodes whose disks found fragments gone, until those are made anew."""
+    """Report storage nodes that have lost fragments which are not rebuilt yet."""
     stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
     return tuple(
         Problem(
             kinds.FRAGMENTS_LOST,
-            f"storage node {r.node.name} lost fragments to damage of its disk: they are made anew "
-            "from the others (cfs admin jobs); check the disk's health",
+            (
+                f"storage node {r.node.name} lost fragments to disk corruption: they are "
+                "being rebuilt from other nodes (cfs admin jobs); check the disk's health"
+            ),
         )
         for r in records
-        if (shown := stores.get(r.node.node_id)) is not None and lacks_fragments(r, shown)
+        if (stats := stores.get(r.node.node_id)) is not None and lacks_fragments(r, stats)
     )
 
 
 def group_name(group: int) -> str:
-    """Name a Raft group as people know it."""
+    """Return the display name of a Raft group."""
     return "the root group" if group == 0 else f"shard {group - 1}"

@@ -1,12 +1,13 @@
-"""Decides who is down, who is back, and whose data must find another home.
+"""The failure detector: decides from heartbeats which nodes are down, back or out.
 
-Time is the root leader's monotonic clock, counted from when it began to lead: a new leader gives
-everybody a full silence before it calls anyone down. When the leader itself stood still (stopped,
-starved), that time counts for nobody.
+Time is the root leader's monotonic clock, counted from the start of its term, so a new leader waits
+a full timeout before it marks any node down. Time during which the leader itself was stalled
+(stopped or starved) does not count against any node.
 
-A node that is DOWN becomes OUT after the grace, unless
-* that would leave fewer domains (storage) or nodes (meta) than the cluster needs, or
-* more than `share_max` of its role is missing: a network fault, not that many deaths.
+A node that is DOWN becomes OUT after the grace period, unless
+
+* that would leave fewer failure domains (storage) or nodes (metadata) than the cluster needs, or
+* more than `share_max` of its role is missing, which suggests a network fault.
 """
 
 from __future__ import annotations
@@ -24,18 +25,18 @@ from cfs.core.root.records import NodeRecord
 from cfs.fs.root.health.lag import Progress
 
 QUEUE_BYTES_BUSY = 4 << 20
-"""More than about one segment's fragments waits: clients are slowed down by the disks."""
+"""Queued bytes (about one segment) above which a node's disks are slowing clients down."""
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """Tunable patience."""
+    """The timeouts and thresholds of the failure detector."""
 
     silence_s: float = 3.0
-    """Six beats missed."""
+    """Time without a heartbeat after which a node is down: six missed heartbeats."""
     grace_s: float = 600.0
     share_max: float = 0.34
     stall_s: float = 1.0
-    """A gap between two looks beyond which this process stood still."""
+    """A longer gap between two polls means that this process was stalled."""
 
 
 class Beat(msgspec.Struct):
@@ -46,9 +47,9 @@ class Beat(msgspec.Struct):
 
 
 def used_of(disk: DiskStat) -> float:
-    """Give which part of what a disk may take is taken."""
-    room = disk.size - disk.reserve
-    return 1.0 - disk.free / room if room > 0 else 1.0
+    """Return the used fraction of a disk's usable capacity."""
+    capacity = disk.size - disk.reserve
+    return 1.0 - disk.free / capacity if capacity > 0 else 1.0
 
 
 class Detector:
@@ -57,17 +58,17 @@ class Detector:
     def __init__(self, limits: Limits | None = None) -> None:
         self._limits = limits or Limits()
         self._since = 0.0
-        self._looked = 0.0
+        self._polled_at = 0.0
         self._missing: dict[int, float] = {}
         self.beats: dict[int, Beat] = {}
         self.progress = Progress()
 
     def patience(self, *, grace_s: float, share_max: float) -> None:
-        """Take what an administrator set."""
+        """Apply the administrator's settings for marking nodes out."""
         self._limits = msgspec.structs.replace(self._limits, grace_s=grace_s, share_max=share_max)
 
     def clients_queue(self) -> bool:
-        """Tell whether clients waited for some node's disks in the last half second."""
+        """Return whether clients waited for any node's disks in the last half second."""
         return any(
             beat.heartbeat.store is not None
             and beat.heartbeat.store.queued_bytes > QUEUE_BYTES_BUSY
@@ -75,52 +76,52 @@ class Detector:
         )
 
     def fullest(self) -> float:
-        """Give the part in use of the disk that has least room, by the last heartbeats."""
+        """Return the used fraction of the fullest disk, according to the last heartbeats."""
         stores = [beat.heartbeat.store for beat in self.beats.values()]
         return max((used_of(disk) for s in stores if s for disk in s.disks), default=0.0)
 
     def free_bytes(self, node_ids: Iterable[int]) -> int | None:
-        """Sum up what these storage nodes have free; None: one was not heard of yet."""
+        """Return the total free bytes of these storage nodes; None until all have reported."""
         beats = [self.beats.get(node_id) for node_id in node_ids]
         stores = [beat.heartbeat.store for beat in beats if beat is not None]
         free = [store.free for store in stores if store is not None]
         return sum(free) if free and len(free) == len(beats) else None
 
     def sealed_bytes(self, node_ids: Iterable[int]) -> int:
-        """Sum up the data that these storage nodes hold."""
+        """Return the total bytes of data that these storage nodes hold."""
         beats = [self.beats[node_id] for node_id in node_ids if node_id in self.beats]
         stores = [beat.heartbeat.store for beat in beats]
         return sum(store.sealed_bytes for store in stores if store is not None)
 
     def begin(self, now: float) -> None:
-        """Start over: this node leads from `now` on."""
-        self._since = self._looked = now
+        """Reset the detector for a leadership term that starts at `now`."""
+        self._since = self._polled_at = now
         self._missing.clear()
         self.beats.clear()
         self.progress.clear()
 
     def beat(self, now: float, heartbeat: Heartbeat) -> None:
-        """Note a heartbeat."""
+        """Record a heartbeat."""
         self.beats[heartbeat.node_id] = Beat(at=now, heartbeat=heartbeat)
         self.progress.note(now, heartbeat.groups)
 
     def silent_s(self, now: float, node_id: int) -> float:
-        """Give how long a node has been silent, as far as this leader can know."""
+        """Return the seconds since a node's last heartbeat or, if later, the term's start."""
         beat = self.beats.get(node_id)
         return now - max(self._since, beat.at if beat is not None else 0.0)
 
     def look(
         self, now: float, nodes: list[NodeRecord], domains_needed: int
     ) -> tuple[StateChange, ...]:
-        """Give the changes due at `now`. Call it about every half second."""
-        stood_still = now - self._looked - self._limits.stall_s
-        if stood_still > 0:
-            self._forgive(stood_still)
-        self._looked = now
+        """Return the node state changes due at `now`. Call this about twice a second."""
+        stalled_s = now - self._polled_at - self._limits.stall_s
+        if stalled_s > 0:
+            self._discount_stall(stalled_s)
+        self._polled_at = now
         changes = [c for r in nodes if (c := self._change_of(now, r)) is not None]
         return (*changes, *self._outs(now, nodes, domains_needed))
 
-    def _forgive(self, seconds: float) -> None:
+    def _discount_stall(self, seconds: float) -> None:
         self._since += seconds
         for beat in self.beats.values():
             beat.at += seconds

@@ -20,7 +20,7 @@ from cfs.fs.root.jobs.progress import amount
 from cfs.net.clocks import span
 
 LATE_PERIODS = 5
-"""A site that has nothing newer after so many is named as a problem."""
+"""Replication periods without a new recovery point after which a problem is reported."""
 
 
 @dataclass(slots=True)
@@ -44,27 +44,27 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     lag_s: float | None
     """The age of the newest recovery point at the secondary; None before the first."""
     paused_at: tuple[str, ...]
-    """The sites whose operators have paused it."""
+    """The sites at which an operator has paused replication."""
     rate: int
     """The lower of the two sites' limits, in bytes a second; 0: none."""
     full: bool
     trouble: str
     evicted: bool
-    """This site has released data of the recovery point that it shows."""
+    """Whether this site has released data of its current recovery point."""
 
     @property
     def secondary(self) -> str:
-        """The name of the site that does not write."""
+        """The name of the secondary site."""
         return self.site.peer if self.site.role == SiteRole.WRITES else self.name
 
     @property
     def failback_due(self) -> bool:
-        """Tell whether a failover has left the old primary with changes that are not merged."""
+        """Whether a failover has left the old primary with unmerged changes."""
         return self.site.role == SiteRole.ASIDE or bool(self.site.common)
 
 
 def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replication | None:
-    """Put the records and the observations together; None if there is no other site."""
+    """Return the replication state from records and observations; None for a single site."""
     site = read_site(kv)
     if site is None:
         return None
@@ -75,7 +75,7 @@ def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replicatio
         name=name,
         site=site,
         lag_s=max(0, now_ms - site.moment_ms) / 1000 if site.moment else None,
-        paused_at=tuple(where for where, is_so in paused if is_so),
+        paused_at=tuple(where for where, active in paused if active),
         rate=rate_limit(kv, observed),
         full=secondary is not None and secondary.full,
         trouble=secondary.trouble if secondary is not None else "",
@@ -90,21 +90,25 @@ def rate_limit(kv: Reader, observed: Observed) -> int:
 
 
 def told(state: Replication | None) -> str:
-    """Say which site writes, and how far the other one is behind; empty if there is one site."""
+    """Summarise the sites' roles and the replication lag; empty for a single site."""
     if state is None:
         return ""
     name, peer = state.name, state.site.peer
     if state.site.role == SiteRole.ASIDE:
         return (
-            f"{peer} has taken over; {name} keeps what it took after the last common moment, and "
-            "takes no changes until cfs failback"
+            f"{peer} was promoted to primary; {name} is read-only and has unmerged "
+            "changes: run cfs failback"
         )
-    has = (
-        "nothing whole yet" if state.lag_s is None else f"everything up to {span(state.lag_s)} ago"
+    recovery_point = (
+        "no recovery point yet"
+        if state.lag_s is None
+        else f"a recovery point from {span(state.lag_s)} ago"
     )
-    writes = state.site.role == SiteRole.WRITES
+    is_primary = state.site.role == SiteRole.WRITES
     parts = [
-        f"{name} writes; {peer} has {has}" if writes else f"{name} follows {peer}: it has {has}"
+        f"{name} is the primary; {peer} has {recovery_point}"
+        if is_primary
+        else f"{name} is a secondary of {peer}: it has {recovery_point}"
     ]
     if state.failback_due:
         parts.append("its later changes wait for cfs failback")
@@ -120,58 +124,61 @@ def told(state: Replication | None) -> str:
 
 
 def troubles(state: Replication | None) -> tuple[Problem, ...]:
-    """Name the conditions of replication that lower the cluster's health."""
+    """Return the replication problems that lower the cluster's health."""
     if state is None:
         return ()
     if state.failback_due:
         old = state.secondary
         new = state.site.peer if old == state.name else state.name
-        said = (
-            f"{new} took over from {old} in a failover, and the last changes made at {old} are not "
-            f"merged: run cfs failback when both sites are up, or cfs site forget {old} "
-            f"--accept-loss at {new} if {old} is gone for good"
+        message = (
+            f"{new} took over from {old} in a failover, and the last changes made at "
+            f"{old} are not merged: run cfs failback when both sites are up, or cfs "
+            f"site forget {old} --accept-loss at {new} if {old} is permanently lost"
         )
-        return (Problem(kinds.FAILBACK_DUE, said),)
-    found = []
+        return (Problem(kinds.FAILBACK_DUE, message),)
+    problems = []
     if state.full:
-        found.append(_full(state))
+        problems.append(_full(state))
     if state.evicted:
-        said = (
-            f"{state.name} ran out of space and released the data of files that {state.site.peer} "
-            "has deleted: they cannot be read here, and go with the next recovery point"
+        message = (
+            f"{state.name} ran out of space and released the data of files that "
+            f"{state.site.peer} has deleted: they cannot be read here, and the next "
+            "recovery point removes them"
         )
-        found.append(Problem(kinds.SITE_FULL, said))
-    return tuple(found)
+        problems.append(Problem(kinds.SITE_FULL, message))
+    return tuple(problems)
 
 
 def notes(state: Replication | None, period_s: float) -> tuple[Problem, ...]:
-    """Say that replication is paused or late, unless `troubles` gives the reason."""
+    """Report paused or stalled replication, unless `troubles` already reports the cause."""
     if state is None or state.failback_due or state.full:
         return ()
     if state.paused_at:
         where = " and at ".join(state.paused_at)
-        said = f"replication to {state.secondary} is paused: run cfs site resume at {where}"
-        return (Problem(kinds.SITE_PAUSED, said),)
-    if state.lag_s is None:  # the first copy may take days
-        said = f"this site has nothing whole of {state.site.peer} yet: {state.trouble}"
+        message = f"replication to {state.secondary} is paused: run cfs site resume at {where}"
+        return (Problem(kinds.SITE_PAUSED, message),)
+    if state.lag_s is None:  # the initial sync may take days
+        message = f"the initial sync from {state.site.peer} is incomplete: {state.trouble}"
         if state.site.role == SiteRole.WRITES:
-            said = f"the first copy to {state.site.peer} has stopped: {state.trouble}"
-        return (Problem(kinds.SITE_LATE, said),) if state.trouble else ()
+            message = f"the initial sync to {state.site.peer} has stopped: {state.trouble}"
+        return (Problem(kinds.SITE_LATE, message),) if state.trouble else ()
     if state.lag_s <= LATE_PERIODS * period_s:
         return ()
-    reason = "see that both run and reach each other (cfs site status there)"
+    reason = "check that both sites are up and connected (cfs site status at the other site)"
     if state.rate:
         reason = f"replication is limited to {amount(state.rate)}/s (cfs site throttle); {reason}"
-    said = (
-        f"between this site and {state.site.peer} nothing went over for {span(state.lag_s)}: "
+    message = (
+        f"replication to {state.secondary} stalled {span(state.lag_s)} ago: "
         f"{state.trouble or reason}"
     )
-    return (Problem(kinds.SITE_LATE, said),)
+    return (Problem(kinds.SITE_LATE, message),)
 
 
 def _full(state: Replication) -> Problem:
     return Problem(
         kinds.SITE_FULL,
-        f"{state.secondary} is full and has no room for the next recovery point: add storage "
-        "there, delete its local snapshots, or delete data at the primary",
+        (
+            f"{state.secondary} is full and has no space for the next recovery point: add "
+            "storage there, delete its local snapshots, or delete data at the primary"
+        ),
     )

@@ -1,8 +1,8 @@
-"""The kinds of problems that `cfs status` can name, a row each.
+"""The kinds of problems that `cfs status` can report.
 
-`conditions` and its neighbours find problems and put each in a sentence that names the objects. The
-row says what all sentences of a kind have in common: how urgent they are and what to do. Alert
-rules and their documentation are made from these rows (`cfs.fs.metrics.alerts`).
+`conditions` and related modules detect problems and describe each in a sentence that names the
+objects. A `Kind` holds the properties shared by all problems of that kind: the urgency and the
+remedy. Alert rules and their documentation are generated from them (`cfs.fs.metrics.alerts`).
 """
 
 from __future__ import annotations
@@ -18,63 +18,63 @@ DAY_S = 86_400
 
 
 class Severity(enum.StrEnum):
-    """Who should hear of it."""
+    """How urgently a problem needs an operator."""
 
     CRITICAL = "critical"
-    """Somebody, at once: something cannot be served, or the next loss takes data along."""
+    """Act immediately: something is unavailable, or the next failure loses data."""
     WARNING = "warning"
-    """Somebody, today."""
+    """An operator should act the same day."""
     INFO = "info"
-    """Nobody is to be woken: it ends by itself, or is a matter of taste."""
+    """No page is needed: the problem resolves automatically or may be intentional."""
 
 
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
-    """What problems of a kind have in common."""
+    """The name, severity, description and remedy of one kind of problem."""
 
     name: str
     severity: Severity
     fact: str
     action: str
     after_s: int = MINUTE_S
-    """How long it may last before anybody is told: what ends by itself sooner is no alert."""
+    """How long the problem must last before its alert fires."""
 
 
 class Problem(str):
-    """A sentence for people that knows its kind. To messages and files goes `str(problem)`."""
+    """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
 
     __slots__ = ("kind",)
 
     kind: Kind
 
     def __new__(cls, kind: Kind, sentence: str) -> Self:
-        """Make it."""
-        made = super().__new__(cls, sentence)
-        made.kind = kind
-        return made
+        """Create a problem message of the given kind."""
+        problem = super().__new__(cls, sentence)
+        problem.kind = kind
+        return problem
 
 
 CRITICAL, WARNING, INFO = Severity.CRITICAL, Severity.WARNING, Severity.INFO
 
-# --- something cannot be served
+# --- unavailability
 
 SHARD_SILENT = Kind(
     name="shard_silent", severity=CRITICAL, after_s=30,
-    fact="a shard has no leader: a part of the namespace waits",
+    fact="a shard has no leader, so part of the namespace is unavailable",
     action="bring its metadata nodes back",
 )  # fmt: skip
 QUORUM_LOST = Kind(
     name="quorum_lost", severity=CRITICAL, after_s=30,
     fact="half or more of a metadata group's replicas are down",
-    action="start its metadata nodes; if most are lost for good: cfs node recover-meta",
+    action="start its metadata nodes; if most are permanently lost, run cfs node recover-meta",
 )  # fmt: skip
 GROUP_STUCK = Kind(
     name="group_stuck", severity=CRITICAL,
-    fact="a metadata group has a leader and does not commit",
-    action="look at its nodes' disks and the network between them",
+    fact="a metadata group has a leader but does not commit",
+    action="check its nodes' disks and the network between them",
 )  # fmt: skip
 WRITES_WAIT = Kind(
     name="writes_wait", severity=CRITICAL, after_s=30,
-    fact="too few storage nodes are in: writes wait",
+    fact="too few storage nodes are available, so writes are blocked",
     action="start or add storage nodes",
 )  # fmt: skip
 DATA_UNREADABLE = Kind(
@@ -85,45 +85,45 @@ DATA_UNREADABLE = Kind(
 STORAGE_FULL = Kind(
     name="storage_full", severity=CRITICAL,
     fact="a storage node is full",
-    action="delete something, or add storage",
+    action="delete data or add storage",
 )  # fmt: skip
 META_DISK_FULL = Kind(
     name="meta_disk_full", severity=CRITICAL,
-    fact="a metadata node's disk is full: it keeps nothing new",
-    action="free space there",
+    fact="a metadata node's disk is full, so the node stores no changes",
+    action="free some space on that disk",
 )  # fmt: skip
 
-# --- the next loss is dangerous
+# --- reduced redundancy
 
 DATA_BARE = Kind(
     name="data_bare", severity=CRITICAL, after_s=5 * MINUTE_S,
-    fact="some data survives no further loss of a storage node",
-    action="start what is missing before anything else",
+    fact="some data cannot survive another storage node failure",
+    action="start the missing storage nodes first",
 )  # fmt: skip
 DATA_THINNER = Kind(
     name="data_thinner", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="some data survives fewer losses than the profile promises",
-    action="start what is missing",
+    fact="some data can survive fewer failures than the erasure profile promises",
+    action="start the missing storage nodes",
 )  # fmt: skip
 METADATA_BARE = Kind(
     name="metadata_bare", severity=CRITICAL, after_s=5 * MINUTE_S,
-    fact="metadata survives no further loss of a metadata node",
-    action="start the missing ones",
+    fact="metadata cannot survive another metadata node failure",
+    action="start the missing metadata nodes",
 )  # fmt: skip
 REPAIR_HELD = Kind(
     name="repair_held", severity=CRITICAL,
-    fact="a repair failed or is paused: what was lost is not made anew",
-    action="cfs admin jobs says why; then cfs admin job resume",
+    fact="a repair failed or is paused, so lost fragments are not being rebuilt",
+    action="find the cause with cfs admin jobs, then run cfs admin job resume",
 )  # fmt: skip
 DAMAGE_OPEN = Kind(
     name="damage_open", severity=CRITICAL,
-    fact="scrub or fsck found damage that nothing has mended",
-    action="cfs admin findings --files names the files at risk",
+    fact="scrub or fsck found damage that has not been repaired",
+    action="list the files at risk with cfs admin findings --files",
 )  # fmt: skip
 CERTIFICATE_ENDING = Kind(
     name="certificate_ending", severity=CRITICAL, after_s=10 * MINUTE_S,
-    fact="a node's certificate ends within days and is not being renewed",
-    action="look at its log, and restart it",
+    fact="a node's certificate expires within days and is not being renewed",
+    action="check the node's log and restart it",
 )  # fmt: skip
 
 # --- nodes
@@ -135,27 +135,27 @@ NODE_DOWN = Kind(
 )  # fmt: skip
 NODE_OUT = Kind(
     name="node_out", severity=WARNING,
-    fact="a node is out, and what it held is not elsewhere yet",
+    fact="a node is out, and its data has not been rebuilt elsewhere yet",
     action="start it, or replace it",
 )  # fmt: skip
 NODE_UNHEARD = Kind(
     name="node_unheard", severity=WARNING, after_s=5 * MINUTE_S,
-    fact="a new root leader has not heard of a node yet",
-    action="if that lasts, see whether it runs",
+    fact="a node has sent no heartbeat to the new root leader",
+    action="if this persists, check that the node is running",
 )  # fmt: skip
 NODE_NOT_STARTED = Kind(
     name="node_not_started", severity=INFO, after_s=HOUR_S,
-    fact="a node has joined and was never heard of",
+    fact="a node has joined but has never sent a heartbeat",
     action="start it",
 )  # fmt: skip
 NODE_UNREACHABLE = Kind(
     name="node_unreachable", severity=WARNING,
-    fact="a node runs, and others cannot reach it",
-    action="see on which address it listens, and the firewall",
+    fact="a node is running, but other nodes cannot reach it",
+    action="check its listen address and the firewall",
 )  # fmt: skip
 CLOCK_WRONG = Kind(
     name="clock_wrong", severity=WARNING, after_s=5 * MINUTE_S,
-    fact="a node's clock differs from most",
+    fact="a node's clock differs from those of most nodes",
     action="timedatectl set-ntp true",
 )  # fmt: skip
 VERSIONS_DIFFER = Kind(
@@ -165,19 +165,19 @@ VERSIONS_DIFFER = Kind(
 )  # fmt: skip
 LEVEL_BEHIND = Kind(
     name="level_behind", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="after an upgrade a node is not at the cluster's level",
-    action="look at its log",
+    fact="a node has not reached the cluster's feature level after an upgrade",
+    action="check the node's log",
 )  # fmt: skip
 UPGRADE_OPEN = Kind(
     name="upgrade_open", severity=INFO, after_s=DAY_S,
-    fact="the cluster's level is older than the software of every node",
-    action="when you will not go back: cfs admin upgrade finish",
+    fact="all nodes support a higher feature level than the cluster uses",
+    action="once you no longer need to roll back, run cfs admin upgrade finish",
 )  # fmt: skip
 
 SITE_LATE = Kind(
     name="site_late", severity=WARNING, after_s=5 * MINUTE_S,
-    fact="nothing new has reached the other site for a while",
-    action="see that both run and reach each other",
+    fact="replication to the secondary site has stalled",
+    action="check that both sites are up and connected",
 )  # fmt: skip
 SITE_PAUSED = Kind(
     name="site_paused", severity=WARNING, after_s=HOUR_S,
@@ -192,53 +192,53 @@ SITE_FULL = Kind(
 FAILBACK_DUE = Kind(
     name="failback_due", severity=WARNING,
     fact="after a failover the old primary's last changes are unmerged, and replication waits",
-    action="cfs failback; if the old primary is gone for good, cfs site forget",
+    action="run cfs failback, or cfs site forget if the old primary is permanently lost",
 )  # fmt: skip
 
-# --- replicas of metadata
+# --- metadata replicas
 
 REPLICAS_FEW = Kind(
     name="replicas_few", severity=WARNING, after_s=30 * MINUTE_S,
-    fact="metadata groups have too few replicas, and get no others",
-    action="see that three metadata nodes run",
+    fact="metadata groups have too few replicas, and none are being added",
+    action="check that three metadata nodes are running",
 )  # fmt: skip
 REPLICAS_BUILDING = Kind(
     name="replicas_building", severity=WARNING, after_s=HOUR_S,
-    fact="replicas of metadata are not built after a long time",
-    action="look at the log of the node that gets them",
+    fact="building new metadata replicas is taking a long time",
+    action="check the log of the node that receives them",
 )  # fmt: skip
 REPLICA_DOUBTFUL = Kind(
     name="replica_doubtful", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="a metadata node lost the end of its log and does not vote yet",
-    action="see that the others run: it catches up from them",
+    fact="a metadata node may have lost the end of its log and has not caught up yet",
+    action="keep the other metadata nodes running: its vote counts only in a unanimous election",
 )  # fmt: skip
 REPLICA_LATE = Kind(
     name="replica_late", severity=WARNING, after_s=5 * MINUTE_S,
     fact="a metadata node is behind the others",
-    action="look at its load, its disk and its log",
+    action="check its load, disk and log",
 )  # fmt: skip
 METAS_FEW = Kind(
     name="metas_few", severity=INFO, after_s=DAY_S,
-    fact="with fewer than three metadata nodes the loss of one stops everything",
-    action="add some",
+    fact="with fewer than three metadata nodes, one failure stops the cluster",
+    action="add metadata nodes",
 )  # fmt: skip
 
-# --- disks and what lies on them
+# --- disks and stored data
 
 DISK_COMPLAINT = Kind(
     name="disk_complaint", severity=WARNING,
-    fact="a storage node complains of a disk",
-    action="check the disk; cfs node replace-disk gives a dead one up",
+    fact="a storage node reports a disk problem",
+    action="check the disk; if it has failed, run cfs node replace-disk",
 )  # fmt: skip
 DISK_MISSING = Kind(
     name="disk_missing", severity=WARNING,
     fact="a storage node runs without a disk that holds data",
-    action="mount it, or give it up: cfs node replace-disk",
+    action="mount the disk, or replace it with cfs node replace-disk",
 )  # fmt: skip
 DISK_CRITICAL = Kind(
     name="disk_critical", severity=CRITICAL,
     fact="a disk is above the critical watermark",
-    action="delete something, or add storage now",
+    action="delete data or add storage now",
 )  # fmt: skip
 DISK_FILLING = Kind(
     name="disk_filling", severity=WARNING, after_s=15 * MINUTE_S,
@@ -247,67 +247,67 @@ DISK_FILLING = Kind(
 )  # fmt: skip
 FRAGMENTS_LOST = Kind(
     name="fragments_lost", severity=WARNING,
-    fact="a disk lost fragments to damage: they are made anew from others",
+    fact="a disk lost fragments to corruption; they are being rebuilt from other nodes",
     action="check the disk's health",
 )  # fmt: skip
 READS_REFUSED = Kind(
     name="reads_refused", severity=WARNING, after_s=0,
-    fact="a disk gave wrong bytes; readers got the right ones from others",
+    fact="a disk returned corrupt data; the reads were served from other nodes",
     action="check the disk's health",
 )  # fmt: skip
 GROUPS_INCOMPLETE = Kind(
     name="groups_incomplete", severity=WARNING, after_s=6 * HOUR_S,
-    fact="placement groups have long lacked a member that is out",
-    action="cfs admin jobs shows the repair",
+    fact="placement groups have had a member that is out for a long time",
+    action="check the repair with cfs admin jobs",
 )  # fmt: skip
 PROFILE_UNFILLED = Kind(
     name="profile_unfilled", severity=WARNING, after_s=HOUR_S,
-    fact="too few storage nodes are in for the profile: new data takes more room",
+    fact="too few storage nodes are available for the profile, so new data takes more space",
     action="start or add storage nodes",
 )  # fmt: skip
 PROFILE_UNFINISHED = Kind(
     name="profile_unfinished", severity=INFO, after_s=DAY_S,
-    fact="some data may not have the form of the profile yet",
-    action="start all storage nodes: then it is rewritten",
+    fact="some data may not use the current erasure profile yet",
+    action="start all storage nodes so that the data is re-encoded",
 )  # fmt: skip
 NODE_EMPTY = Kind(
     name="node_empty", severity=INFO, after_s=DAY_S,
-    fact="a storage node holds nothing",
-    action="cfs admin rebalance fills it, cfs admin node remove forgets it",
+    fact="a storage node holds no data",
+    action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )  # fmt: skip
 
-# --- what the cluster does by itself
+# --- background work
 
 JOB_FAILED = Kind(
     name="job_failed", severity=WARNING,
-    fact="a job failed and waits for somebody",
-    action="cfs admin jobs says why; then cfs admin job resume, or cancel",
+    fact="a job failed and is waiting for an operator",
+    action="find the cause with cfs admin jobs, then run cfs admin job resume or cancel",
 )  # fmt: skip
 SNAPSHOTS_LATE = Kind(
     name="snapshots_late", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="snapshots that a schedule wants are not taken",
-    action="see the error",
+    fact="scheduled snapshots are failing",
+    action="see the error in cfs status",
 )  # fmt: skip
 TRASH_UNTOLD = Kind(
     name="trash_untold", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="not every shard knows how long the trash keeps what is removed",
-    action="see the error",
+    fact="the trash retention period has not reached every shard",
+    action="see the error in cfs status",
 )  # fmt: skip
 QUOTAS_UNWATCHED = Kind(
     name="quotas_unwatched", severity=WARNING, after_s=15 * MINUTE_S,
-    fact="soft limits of quotas are not watched",
-    action="see the error",
+    fact="soft quota limits are not being monitored",
+    action="see the error in cfs status",
 )  # fmt: skip
 RESTORE_UNFINISHED = Kind(
     name="restore_unfinished", severity=WARNING, after_s=HOUR_S,
-    fact="metadata was restored: some files wait until their data is found again",
-    action="start all storage nodes; cfs admin jobs shows how far it is",
+    fact="after a metadata restore, some files are unreadable until their data is located",
+    action="start all storage nodes, and follow the progress with cfs admin jobs",
 )  # fmt: skip
 RESTORE_LOSSES = Kind(
     name="restore_losses", severity=WARNING, after_s=0,
-    fact="restored metadata refers to data that is gone for good",
-    action="cfs admin scrub --deep names the files",
+    fact="restored metadata refers to data that is permanently lost",
+    action="list the affected files with cfs admin scrub --deep",
 )  # fmt: skip
 
 KINDS = tuple(value for value in list(globals().values()) if isinstance(value, Kind))
-"""All of them, in the order above."""
+"""All kinds of problems, in order of definition."""

@@ -1,9 +1,10 @@
-"""Which metadata replicas fall behind their group, and which groups do not commit.
+"""Detects metadata replicas that lag behind their group, and groups that do not commit.
 
-Figures of different nodes are of different moments, and under load thousands of entries lie between
-two heartbeats. So nothing is compared with the present: a replica is late when it has not applied
-what its group had committed `LATE_S` before it spoke, and a group is stuck when its leader has not
-committed what it had in its log so long ago. That is true of a busy group as of one at rest.
+Nodes report at different times, and under load thousands of entries commit between two heartbeats.
+So indexes are compared with the past, not the present. A replica is late if it has not applied the
+entries that its group had committed `LATE_S` before its heartbeat. A group is stuck if its leader
+has not committed the entries that were in its log that long ago. Both rules hold for busy and idle
+groups alike.
 """
 
 from __future__ import annotations
@@ -17,11 +18,11 @@ from cfs.core.api.root import GroupLoad, Heartbeat
 
 LATE_S = 5.0
 MARK_S = 1.0
-"""Marks of a group are so far apart; there are at most about `LATE_S / MARK_S` of it."""
+"""Interval between samples of a group; about `LATE_S / MARK_S` samples are kept."""
 
 
 class Mark(msgspec.Struct, frozen=True, kw_only=True):
-    """How far a group's leader was."""
+    """A sample of a group leader's term, commit index and last log index."""
 
     at: float
     term: int
@@ -30,26 +31,26 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Lag(msgspec.Struct, frozen=True, kw_only=True):
-    """What is wrong with the replicas of one node."""
+    """The lagging and stuck replicas of one node."""
 
     late: dict[int, int] = {}
-    """Group: entries that should have been applied."""
+    """The number of overdue log entries, by group."""
     stuck: tuple[int, ...] = ()
-    """Groups it leads and that do not commit."""
+    """Groups that the node leads and that do not commit."""
 
 
 class Progress:
-    """How far groups were some seconds ago, by the heartbeats of their leaders."""
+    """The recent log positions of all groups, sampled from their leaders' heartbeats."""
 
     def __init__(self) -> None:
         self._marks: dict[int, deque[Mark]] = {}
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Discard all samples."""
         self._marks.clear()
 
     def note(self, now: float, loads: Iterable[GroupLoad]) -> None:
-        """Take in what a heartbeat says."""
+        """Record the leaders' log positions from a heartbeat."""
         for load in loads:
             if load.role != "leader":
                 continue
@@ -61,7 +62,7 @@ class Progress:
                 marks.popleft()
 
     def lag(self, at: float, heartbeat: Heartbeat) -> Lag:
-        """Judge the replicas of a node by its heartbeat, which came at `at`."""
+        """Return the lag of a node's replicas, from its heartbeat received at `at`."""
         late: dict[int, int] = {}
         stuck: list[int] = []
         for load in heartbeat.groups:

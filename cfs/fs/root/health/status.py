@@ -1,8 +1,8 @@
-"""Puts the cluster's condition in figures and plain words.
+"""Builds the cluster status: totals, health and a list of problems.
 
-Totals are asked of the shard leaders (at most once a second); a shard that does not answer keeps
-its last figures and is named as a problem. What is wrong is put in sentences by `conditions` and
-`survival`; here is decided which of it lowers the health (`troubles`) and which does not (`notes`).
+Totals are fetched from the shard leaders at most once a second. A shard that does not respond keeps
+its last totals and is reported as a problem. `conditions` and `survival` describe the problems;
+this module decides which lower the health (`troubles`) and which do not (`notes`).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from cfs.net.tasks import open_tasks
 
 TOTALS_AGE_S = 1.0
 ASK_S = 1.5
-ASKS_AT_ONCE = 16
+CONCURRENT_CALLS = 16
 
 
 class Shards(Protocol):
@@ -67,70 +67,72 @@ class StatusBuilder:
         self._outgrown = outgrown
         self._totals: dict[int, meta.StatFsReply] = {}
         self._silent: tuple[int, ...] = ()
-        self._asked_at = -TOTALS_AGE_S
+        self._fetched_at = -TOTALS_AGE_S
         self.problems: tuple[Problem, ...] = ()
-        """What the last status names."""
+        """The problems in the most recent status."""
         self.observed = exposure.Observed()
-        """The site's workers keep this up to date."""
+        """The in-memory replication state, which the site's workers update."""
 
     async def build(self) -> root.Status:
-        """Give the status. Waits for shard leaders, `ASK_S` seconds at most."""
-        await self._ask_totals()
-        known, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
+        """Build the cluster status, waiting at most `ASK_S` for a shard leader."""
+        await self._fetch_totals()
+        cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
         nodes = self.nodes()
         workers = tuple(self._workers())
         jobs, settings = read_jobs(state), read_settings(state)
-        nodes_known = self._replica.nodes()
+        node_records = self._replica.nodes()
         unreached = conditions.reports(nodes)
-        absent = survival.absences(nodes_known, nodes, conditions.shut(unreached))
-        troubles = conditions.problems(known, nodes, self._silent, self._outgrown)
-        troubles += survival.endangered(known, absent) + survival.outvoted(known, nodes)
+        absent = survival.absences(node_records, nodes, conditions.shut(unreached))
+        troubles = conditions.problems(cluster_map, nodes, self._silent, self._outgrown)
+        troubles += survival.endangered(cluster_map, absent) + survival.outvoted(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state)
-        troubles += conditions.missing_disks(nodes_known, nodes, settings)
-        troubles += conditions.losses(nodes_known, nodes) + conditions.repairs(known)
+        troubles += conditions.missing_disks(node_records, nodes, settings)
+        troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
         troubles += conditions.held_repairs(jobs)
         troubles += conditions.not_kept(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
         relinking, missing = relinker.told(jobs, now_ms)
         troubles += relinking
         notes = (
-            conditions.notices(known, self._outgrown) + conditions.versions(nodes) + skews(nodes)
+            conditions.notices(cluster_map, self._outgrown)
+            + conditions.versions(nodes)
+            + skews(nodes)
         )
         age_ms = now_ms - self._replica.cluster().created_ms
-        notes += upgrade.open_ends(upgrade.standing(known.level, nodes), age_ms=age_ms)
+        notes += upgrade.open_ends(upgrade.standing(cluster_map.level, nodes), age_ms=age_ms)
         replication = self.replication()
         troubles += exposure.troubles(replication)
         notes += exposure.notes(replication, settings.site_period_s)
         notes += conditions.refused_reads(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + missing
         if self._replica.degraded():
-            notes += (conditions.other_forms(known),)
+            notes += (conditions.other_forms(cluster_map),)
         self.problems = troubles + notes
         totals = self._totals.values()
         return root.Status(
-            map=known,
+            map=cluster_map,
             leader=self._node_id,
             nodes=nodes,
             logical_bytes=sum(t.logical_bytes for t in totals),
             inodes=sum(t.inodes for t in totals),
             inline_bytes=sum(t.inline_bytes for t in totals),
-            health=health(known, self._silent, troubles, absent),
+            health=health(cluster_map, self._silent, troubles, absent),
             problems=tuple(map(str, self.problems)),
             workers=workers,
             sessions=records.get_counters(state).next_session - 1,
-            survives=survival.data_survives(known, absent),
-            meta_survives=min(survival.voters_left(known, nodes).values(), default=None),
+            survives=survival.data_survives(cluster_map, absent),
+            meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
             site=exposure.told(replication),
         )
 
     def replication(self) -> exposure.Replication | None:
-        """Give the state of replication; None if there is no other site."""
+        """Return the state of replication; None if there is no other site."""
         replica = self._replica
         return exposure.assess(replica.state, self._view.map.name, replica.now_ms(), self.observed)
 
     def nodes(self) -> tuple[NodeStatus, ...]:
-        """Give every node of the map with its last heartbeat."""
+        """Return every node in the map with its last heartbeat."""
         now = trio.current_time()
         return tuple(self._node_status(now, n) for n in self._view.map.nodes)
 
@@ -147,24 +149,24 @@ class StatusBuilder:
         )
 
     def _lagging(self, nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-        """Judge the metadata replicas of every node that is heard."""
+        """Report lagging metadata replicas on the nodes that send heartbeats."""
         detector = self._detector
         names = {n.node_id: n.name for n in nodes if n.state in (NodeState.IN, NodeState.DRAINING)}
-        found: list[Problem] = []
+        problems: list[Problem] = []
         for node_id, beat in sorted(detector.beats.items()):
             if node_id in names:
                 lag = detector.progress.lag(beat.at, beat.heartbeat)
-                found += conditions.lagging(names[node_id], beat.heartbeat, lag)
-        return tuple(found)
+                problems += conditions.lagging(names[node_id], beat.heartbeat, lag)
+        return tuple(problems)
 
-    async def _ask_totals(self) -> None:
-        if trio.current_time() - self._asked_at < TOTALS_AGE_S:
+    async def _fetch_totals(self) -> None:
+        if trio.current_time() - self._fetched_at < TOTALS_AGE_S:
             return
-        self._asked_at = trio.current_time()
+        self._fetched_at = trio.current_time()
         silent: list[int] = []
-        limiter = trio.CapacityLimiter(ASKS_AT_ONCE)
+        limiter = trio.CapacityLimiter(CONCURRENT_CALLS)
 
-        async def ask(shard: int) -> None:
+        async def fetch(shard: int) -> None:
             async with limiter:
                 try:
                     self._totals[shard] = await self._shards.call(
@@ -178,23 +180,23 @@ class StatusBuilder:
 
         async with open_tasks() as nursery:
             for shard in range(self._view.map.shard_count):
-                nursery.start_soon(ask, shard)
+                nursery.start_soon(fetch, shard)
         self._silent = tuple(sorted(silent))
 
 
 def health(
-    known: ClusterMap,
+    cluster_map: ClusterMap,
     silent_shards: Iterable[int],
     troubles: tuple[str, ...],
     absent: Mapping[int, survival.Absence],
 ) -> str:
-    """Sum it up: `down` when something cannot be served, `degraded` when a loss is near."""
+    """Return `down` if something is unavailable, `degraded` if there is a trouble, else `ok`."""
     writable = sum(
         n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
-        for n in known.nodes
+        for n in cluster_map.nodes
     )
-    left = survival.data_survives(known, [n for n, absence in absent.items() if absence.gone])
+    left = survival.data_survives(cluster_map, [n for n, absence in absent.items() if absence.gone])
     unreadable = left is not None and left < 0
-    if tuple(silent_shards) or writable <= known.profile.parity or unreadable:
+    if tuple(silent_shards) or writable <= cluster_map.profile.parity or unreadable:
         return "down"
     return "degraded" if troubles else "ok"

@@ -1,9 +1,10 @@
-"""Long operations. `jobs` first: how to write one.
+"""Long-running operations, called jobs.
 
-runner     runs them while this node leads, saves how far they are
-progress   says how far they are
-pace       their bound on bytes a second
-keeper     starts the jobs that nobody asks for
-quota      the job that brings a quota into force, or takes it away
-trees      the jobs that clone and restore trees
+jobs              the interface for writing a job; read this first
+runner            runs jobs on the root leader and saves their progress
+progress          formats a job's progress
+pace              the rate limiter
+repair_scheduler  starts repair and maintenance jobs automatically
+quota             the job that enables or removes a quota
+trees             the jobs that clone and restore directory trees
 """

@@ -1,7 +1,7 @@
-"""Starts the jobs that nobody asks for: repair of what is lost, tidying of what came back.
+"""Starts jobs automatically: repair of lost fragments, cleanup of returned nodes, re-encoding.
 
-Looked at with every look of the root leader, cheap when nothing changed. A job that is paused or
-failed is somebody's to decide about, and one that was cancelled is not started again for `HELD_S`.
+It runs on every poll of the root leader and is cheap when nothing has changed. A paused or failed
+job is left to the operator, and a cancelled job is not restarted for `HELD_S`.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ _LOG = structlog.get_logger()
 
 HELD_S = 600
 AGAIN_S = 60
-"""A job that had to leave some groups is tried again after this, a repair once lists changed."""
+"""Delay before retrying a job that skipped groups; a placement change retries a repair sooner."""
 STARTED_BY = "cluster"
-CALM_S = 5.0
-"""Clients that have just seen a node missing go on without it for some seconds."""
+STABLE_S = 5.0
+"""Delay before re-encoding, since clients avoid a recently missing node for some seconds."""
 FRESH_S = 2.0
-"""A heartbeat no older than this says which disks a node has."""
+"""Maximum age of a heartbeat whose list of disks is trusted."""
 
 
-def lacks_fragments(record: NodeRecord, shown: StoreStat) -> bool:
-    """Tell whether disks of a node found fragments gone that were not made anew yet."""
-    return shown.lost_ms not in (0, record.mended_ms)
+def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
+    """Return whether a node has lost fragments that are not rebuilt yet."""
+    return stats.lost_ms not in (0, record.mended_ms)
 
 
 class Keeper:
-    """Looks for what is to be mended."""
+    """Detects the need for repair and maintenance, and starts those jobs."""
 
     def __init__(
         self,
@@ -59,99 +59,99 @@ class Keeper:
         self._clock = clock
         self._missing: dict[int, float] = {}
         self._left: dict[int, int] = {}
-        """Placement epochs at the ends of repairs that left groups."""
-        self._calm_since = 0.0
+        """The placement epoch at the end of each repair job that skipped groups."""
+        self._stable_since = 0.0
 
     def begin(self) -> None:
-        """Start over with a new term."""
+        """Reset the scheduler for a new leadership term."""
         self._missing.clear()
         self._left.clear()
-        self._calm_since = trio.current_time()
+        self._stable_since = trio.current_time()
 
     async def look(self) -> None:
-        """Start what is due."""
+        """Start the jobs that are due."""
         nodes = [r for r in self._replica.nodes() if r.node.role == Role.STORAGE]
         out = {r.node.node_id for r in nodes if r.node.state == NodeState.OUT}
         if out and any(not out.isdisjoint(r.members) for r in self._mover.lists()):
             await self.start("repair", {})
         elif self._mover.open_moves() and not self.moving():
-            await self.start("repair", {})  # what a job that was cancelled left open
-        await self._look_at_forms(nodes)
+            await self.start("repair", {})  # finish the moves of a cancelled job
+        await self._check_encoding(nodes)
         for record in nodes:
             if record.stray and record.node.state in (NodeState.IN, NodeState.DRAINING):
                 await self.start("tidy", {"node": record.node.name})
-            await self._look_at_disks(record)
+            await self._check_disks(record)
 
-    async def _look_at_forms(self, nodes: list[NodeRecord]) -> None:
-        """Rewrite what has not the profile's form, once all nodes are back for a while.
+    async def _check_encoding(self, nodes: list[NodeRecord]) -> None:
+        """Re-encode data to the current profile once all nodes have been up for a while.
 
-        Groups that have more members than it needs are shortened after that.
+        Placement groups with more members than the profile needs are shortened afterwards.
         """
         now = trio.current_time()
         total = self._replica.cluster().profile.total
         serving = [r.node for r in nodes if r.node.state == NodeState.IN]
-        calm = (
+        stable = (
             len({n.domain for n in serving}) >= total
             and not any(r.node.state == NodeState.DOWN for r in nodes)
             and all(len(r.members) >= total for r in self._mover.lists())
             and not self.moving()
         )
         wide = any(len(r.members) > total for r in self._mover.lists())
-        if not calm or not (self._replica.degraded() or wide):
-            self._calm_since = now
-        elif now - self._calm_since >= CALM_S:
+        if not stable or not (self._replica.degraded() or wide):
+            self._stable_since = now
+        elif now - self._stable_since >= STABLE_S:
             await self.start("reencode" if self._replica.degraded() else "shorten", {})
 
-    async def _look_at_disks(self, record: NodeRecord) -> None:
-        """Learn of new disks; repair a node that lost fragments, or misses disks for the grace."""
+    async def _check_disks(self, record: NodeRecord) -> None:
+        """Record new disks; repair lost fragments, and disks missing for the grace period."""
         node = record.node
         now = trio.current_time()
-        shown = self.store_of(node.node_id)
-        if shown is None or node.state not in (NodeState.IN, NodeState.DRAINING):
+        stats = self.store_of(node.node_id)
+        if stats is None or node.state not in (NodeState.IN, NodeState.DRAINING):
             self._missing.pop(node.node_id, None)
             return
-        disks = shown.usable_disks
+        disks = stats.usable_disks
         if all(d in disks for d in record.disks):
             self._missing.pop(node.node_id, None)
             if len(disks) > len(record.disks):
                 await self._replica.propose(
                     commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
                 )
-            elif lacks_fragments(record, shown):
+            elif lacks_fragments(record, stats):
                 await self.start("repair", {"node": node.name})
             return
         since = self._missing.setdefault(node.node_id, now)
         grace_s = read_settings(self._replica.state).grace_s
-        if disks and (lacks_fragments(record, shown) or now - since >= grace_s):
+        if disks and (lacks_fragments(record, stats) or now - since >= grace_s):
             await self.start("repair", {"node": node.name})
 
     def store_of(self, node_id: int) -> StoreStat | None:
-        """Give what a node last said of its disks; None when it was not heard now."""
+        """Return a node's disk statistics, or None without a recent heartbeat."""
         beat = self._detector.beats.get(node_id)
         if beat is None or trio.current_time() - beat.at > FRESH_S:
             return None
         return beat.heartbeat.store
 
     def moving(self) -> bool:
-        """Tell whether a job moves data between nodes."""
+        """Return whether any job is moving data between nodes."""
         return any(self._jobs.active(kind) for kind in ("repair", "drain", "rebalance", "shorten"))
 
     async def start(self, kind: str, spec: dict[str, Any], *, rate: int | None = None) -> None:
-        """Start a job for the cluster, unless it runs, or an operator has just ended it."""
-        known = [
+        """Start an automatic job, unless it is running or an operator recently cancelled it."""
+        previous = [
             j for j in jobs.read_jobs(self._replica.state) if j.kind == kind and j.spec == spec
         ]
-        if any(not jobs.is_over(j) for j in known):
+        if any(not jobs.is_over(j) for j in previous):
             return
-        if any(map(self._holds, known)):
+        if any(map(self._delays_next, previous)):
             return
         try:
             await self._jobs.start(kind, spec, started_by=STARTED_BY, rate=rate)
         except Refused as error:
             _LOG.info("job_not_started", kind=kind, error=str(error))
 
-    def _holds(self, job: JobRecord) -> bool:
-        """Tell whether a job that is over keeps the next of its kind from being started yet."""
+    def _delays_next(self, job: JobRecord) -> bool:
+        """Return whether a finished job still delays the next job of its kind."""
         age_s = (self._clock.time_ns() // 1_000_000 - job.updated_ms) / 1000
         if job.state == JobState.CANCELLED:
             return age_s < HELD_S

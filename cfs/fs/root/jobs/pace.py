@@ -1,4 +1,4 @@
-"""A bound on bytes a second that can change while it is in force, and that yields to clients."""
+"""A rate limiter that can be adjusted at run time and yields to client traffic."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from collections.abc import Callable
 import trio
 
 BURST_S = 0.5
-"""What was not used may be used later, but no more than in so long."""
+"""The burst size, in seconds of unused rate that can accumulate."""
 SLICE_S = 0.25
-"""A change of the rate counts within this."""
+"""The longest delay before a rate change takes effect."""
 YIELDING = 0.1
-"""Share of the rate that is left to a job while clients queue; never nothing, so that it ends."""
+"""Fraction of its rate that a job keeps while clients queue; above 0 so that it finishes."""
 
 
 class Pace:
-    """A token bucket; `rate()` in bytes a second, 0: unbounded."""
+    """A token bucket. `rate()` returns bytes per second, or 0 for no limit."""
 
     def __init__(self, rate: Callable[[], int], busy: Callable[[], bool]) -> None:
         self._rate = rate
@@ -24,7 +24,7 @@ class Pace:
         self._at = trio.current_time()
 
     async def spend(self, count: int) -> None:
-        """Wait until `count` bytes may be moved. May overdraw: what follows waits for it."""
+        """Wait until `count` bytes may be moved. An overdraft delays the next call."""
         await trio.lowlevel.checkpoint()
         while True:
             rate = self.allowed()
@@ -34,11 +34,11 @@ class Pace:
                 return
             self._left = min(self._left + (now - self._at) * rate, rate * BURST_S)
             self._at = now
-            if self._left > -1.0:  # less than a byte is nothing to wait for
+            if self._left > -1.0:  # ignore a debt of less than one byte
                 self._left -= count
                 return
             await trio.sleep(min(SLICE_S, -self._left / rate))
 
     def allowed(self) -> float:
-        """Give the rate in force now."""
+        """Return the current effective rate in bytes per second."""
         return self._rate() * (YIELDING if self._busy() else 1.0)

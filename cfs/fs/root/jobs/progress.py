@@ -1,4 +1,4 @@
-"""How far a job is, in words: for the status, and for commands, which need no more to know."""
+"""Formats a job's progress for the status and for commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def progress_text(job: Job) -> str:
-    """Put a job's progress in one phrase."""
+    """Format a job's progress as one phrase."""
     unit, result = job.unit, job.result
     parts = [amount(job.done, unit)]
     if job.total:
@@ -21,16 +21,16 @@ def progress_text(job: Job) -> str:
     if job.findings:
         parts.append(f"{job.findings} findings")
     if "mended" in result:
-        parts.append(f"{result['mended']} mended")
+        parts.append(f"{result['mended']} repaired")
     if "found_again" in result:
-        parts.append(f"{result['found_again']} found again, {result['missing']} missing for good")
+        parts.append(f"{result['found_again']} found again, {result['missing']} permanently lost")
     if job.message:
         parts.append(job.message)
     return ", ".join(parts)
 
 
 def amount(value: float, unit: str = "bytes") -> str:
-    """Write a count of units, or bytes, for people."""
+    """Format a number of bytes, or of other units, for display."""
     if unit != "bytes":
         return f"{value:.0f} {unit}"
     power = 0

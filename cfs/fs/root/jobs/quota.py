@@ -1,11 +1,12 @@
-"""The job `quota`: brings a quota into force, or takes it away.
+"""The `quota` job, which enables or removes a quota.
 
-    spec    kind, id, clear
+    spec    kind, id
     result  marked
 
-A tree is walked first, from its top down, and what is in it marked as belonging to it; see
-`cfs.core.meta.limiting` for why nothing is missed while others work in it. The cursor is the way
-from the top to where the walk is, so whoever goes on goes on there; what was marked stays.
+For a tree quota, the job first walks the tree top-down and marks every inode as belonging to it.
+`cfs.core.meta.limiting` explains why concurrent changes are not missed. The cursor is the stack of
+directories from the top to the current position, so any leader can resume there. Inodes that are
+already marked stay marked.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.segments.sweep import Shards
 
 MARK_S = 60.0
-"""One page: whoever works in the directory gives it back first."""
+"""Timeout for marking one page of entries, which includes recalling the directory's leases."""
 DEPTH_MAX = 2000
-"""A cursor is kept below its bound."""
+"""Maximum directory depth, which keeps the cursor below its size limit."""
 
 
-class _Place(msgspec.Struct, array_like=True):
-    """A directory of the walk, and the last name that was looked at there."""
+class _Frame(msgspec.Struct, array_like=True):
+    """A directory on the walk's stack, and the last entry visited in it."""
 
     ino: int
     hash58: int = 0
@@ -41,7 +42,7 @@ class _Place(msgspec.Struct, array_like=True):
 
 
 class QuotaJob:
-    """Runs it on the root leader."""
+    """Runs the quota job on the root leader."""
 
     def __init__(self, *, replica: RootReplica, shards: Shards, worker: Quotas) -> None:
         self._replica = replica
@@ -50,14 +51,14 @@ class QuotaJob:
         self.kind = JobKind(name="quota", run=self.run, unit="inodes", check=_check, key=_key)
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Run it."""
+        """Advance a quota through its remaining phases."""
         domain = Domain(job.spec["kind"], job.spec["id"])
         record = quotas.require(self._replica.state, domain)
         if record.phase == QuotaPhase.MARKING:
             await self._walk(context, domain.id, project=domain.id, was=0)
             record = await self._worker.put(record, phase=QuotaPhase.LIMITING)
         if record.phase == QuotaPhase.LIMITING:
-            context.message = "telling shards and clients"
+            context.message = "notifying shards and clients"
             await self._worker.enforce(record)
         elif record.phase == QuotaPhase.CLEARING:
             await self._worker.lift(domain)
@@ -67,27 +68,27 @@ class QuotaJob:
         return {"marked": context.done}
 
     async def _walk(self, context: JobContext, top: int, *, project: int, was: int) -> None:
-        way = [_Place(top)]
+        stack = [_Frame(top)]
         if context.cursor:
-            way = msgspec.msgpack.decode(context.cursor, type=list[_Place])
-        while way:
-            place = way[-1]
+            stack = msgspec.msgpack.decode(context.cursor, type=list[_Frame])
+        while stack:
+            frame = stack[-1]
             command = shard_commands.MarkTree(
-                ino=place.ino, project=project, was=was, hash58=place.hash58, slot=place.slot
+                ino=frame.ino, project=project, was=was, hash58=frame.hash58, slot=frame.slot
             )
-            group = group_of(shard_of(Ino(place.ino)))
+            group = group_of(shard_of(Ino(frame.ino)))
             page = await self._shards.command(group, command, timeout_s=MARK_S)
             assert isinstance(page, Marked)
             if page.end:
-                way.pop()
+                stack.pop()
             else:
-                place.hash58, place.slot = page.hash58, page.slot
+                frame.hash58, frame.slot = page.hash58, page.slot
                 if page.ino:
-                    if len(way) >= DEPTH_MAX:
-                        raise Refused(f"directory {page.ino} lies deeper than {DEPTH_MAX} levels")
-                    way.append(_Place(page.ino))
-            context.advance(page.marked, cursor=msgspec.msgpack.encode(way))
-            context.message = f"{len(way)} levels deep"
+                    if len(stack) >= DEPTH_MAX:
+                        raise Refused(f"directory {page.ino} is more than {DEPTH_MAX} levels deep")
+                    stack.append(_Frame(page.ino))
+            context.advance(page.marked, cursor=msgspec.msgpack.encode(stack))
+            context.message = f"{len(stack)} levels deep"
 
 
 def _key(spec: dict[str, Any]) -> str:

@@ -1,8 +1,8 @@
-"""Runs the jobs that the root group remembers, while this node leads it.
+"""Runs the jobs recorded in the root group while this node is its leader.
 
-Owns: which jobs run here (those whose record says running), their tasks, and what is saved of them.
-A job's figures live here; they are proposed every `SAVE_S` when they changed, and when it ends or
-is interrupted. Whoever else leads later starts from what was saved.
+This module decides which jobs run (those recorded as running), owns their tasks and saves their
+progress. Progress is kept in memory. It is proposed every `SAVE_S` if it has changed, and when the
+job ends or is interrupted. The next leader resumes from the saved progress.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ _LOG = structlog.get_logger()
 LOOK_S = 0.25
 SAVE_S = 1.0
 LAST_SAVE_S = 2.0
-"""An interrupted job's figures are saved if that is possible within this."""
+"""Timeout for saving the progress of an interrupted job."""
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 30.0
 SPEED_S = 5.0
-"""The speed shown is that of about the last so many seconds."""
+"""The averaging window of the displayed speed."""
 
 
 class _Running:
-    """A job that runs here."""
+    """The in-memory state of a running job."""
 
     def __init__(self, record: JobRecord, busy: Callable[[], bool]) -> None:
         self.rate = record.rate
@@ -53,7 +53,7 @@ class _Running:
         return c.done, c.total, c.findings, c.message, c.last_error, c.cursor
 
     def measure(self) -> None:
-        """Bring the speed up to date."""
+        """Update the moving average of the job's speed."""
         now, (then, done) = trio.current_time(), self._measured
         if now - then >= 1.0:
             weight = min(1.0, (now - then) / SPEED_S)
@@ -63,7 +63,7 @@ class _Running:
 
 
 class Jobs:
-    """Kinds, running jobs, and the commands on them."""
+    """Registers, starts, runs and controls jobs."""
 
     def __init__(
         self,
@@ -82,22 +82,22 @@ class Jobs:
         self._wake = trio.Event()
 
     def register(self, kind: JobKind) -> None:
-        """Make a kind known; before `run`."""
+        """Register a kind of job. Call this before `run`."""
         assert kind.name not in self._kinds
         self._kinds[kind.name] = kind
 
     async def start(
         self, kind_name: str, spec: dict[str, Any], *, started_by: str, rate: int | None = None
     ) -> int:
-        """Remember a job; give its number. It is durable on return and begins at once.
+        """Record a job durably, start it immediately and return its number.
 
-        Raises Malformed for an unknown kind, what the kind's `check` raises, and Refused while a
-        job with the same key is not over.
+        Raises Malformed for an unknown kind, any error of the kind's `check`, and Refused while a
+        job with the same key is unfinished.
         """
         kind = self._kind(kind_name)
         try:
             kind.check(spec)
-        except Refused:  # this may be a repetition, and the first attempt in the log still
+        except Refused:  # this may be a retry whose first attempt is still in the log
             await self._replica.settle()
             jobs.refuse_twice(jobs.read_jobs(self._replica.state), kind.key(spec))
             raise
@@ -117,7 +117,7 @@ class Jobs:
         return number
 
     async def control(self, number: int, *, state: str = "", rate: int | None = None) -> JobRecord:
-        """Pause, resume or cancel a job, or set its rate; give its record."""
+        """Pause, resume or cancel a job, or set its rate; return its record."""
         await self._replica.propose(
             commands.ControlJob(number=number, now_ms=self._now_ms(), state=state, rate=rate)
         )
@@ -126,20 +126,20 @@ class Jobs:
         return self.find(number)
 
     def find(self, number: int) -> JobRecord:
-        """Give a job's record; raises NotFound."""
+        """Return a job's record. Raises NotFound."""
         return jobs.read_job(self._replica.state, number)
 
     def active(self, kind: str) -> list[JobRecord]:
-        """Give the jobs of a kind that are not over."""
-        known = jobs.read_jobs(self._replica.state)
-        return [j for j in known if j.kind == kind and not jobs.is_over(j)]
+        """Return the unfinished jobs of a kind."""
+        records = jobs.read_jobs(self._replica.state)
+        return [j for j in records if j.kind == kind and not jobs.is_over(j)]
 
     def describe(self) -> list[Job]:
-        """Give every job that is remembered with its figures of now, oldest first."""
+        """Return every recorded job with its current progress, oldest first."""
         return [self._described(record) for record in jobs.read_jobs(self._replica.state)]
 
     def worker_states(self) -> list[WorkerStatus]:
-        """Give the jobs that are not over as workers."""
+        """Return a worker status for each unfinished job."""
         return [
             WorkerStatus(
                 name=f"{job.kind} (job {job.id})",
@@ -153,7 +153,7 @@ class Jobs:
         ]
 
     async def run(self) -> None:
-        """Run what is to be run until cancelled (when leadership is lost)."""
+        """Run jobs until cancelled by the loss of leadership."""
         try:
             async with trio.open_nursery() as nursery:
                 while True:
@@ -168,8 +168,8 @@ class Jobs:
 
     def _kind(self, name: str) -> JobKind:
         if name not in self._kinds:
-            known = ", ".join(self._kinds)
-            raise Malformed(f"this program knows no kind of job {name!r}; it knows {known}")
+            names = ", ".join(self._kinds)
+            raise Malformed(f"unknown kind of job {name!r}; this release supports {names}")
         return self._kinds[name]
 
     def _reconcile(self, nursery: trio.Nursery) -> None:
@@ -194,7 +194,7 @@ class Jobs:
         try:
             with running.scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._save_often, running)
+                    nursery.start_soon(self._save_periodically, running)
                     await self._attempts(record, running)
                     nursery.cancel_scope.cancel()
             with trio.move_on_after(LAST_SAVE_S, shield=True):
@@ -222,19 +222,19 @@ class Jobs:
             except CfsError as error:
                 context.last_error = str(error)
                 _LOG.warning("job_failed", job=record.number, error=str(error))
-            except Exception as error:  # noqa: BLE001 - it would fail every next leader too
+            except Exception as error:  # noqa: BLE001 - it would crash the next leader too
                 context.last_error = f"internal error: {error!r}"
                 _LOG.exception("job_broken", job=record.number)
             else:
                 end = JobState.DONE
-                context.total = context.done  # what it was estimated at does not matter any more
+                context.total = context.done  # replace the estimate
                 context.last_error = context.message = ""
             while not await self._save(running, end=end, result=result):  # noqa: ASYNC110 - a retry
                 await trio.sleep(RETRY_S_MIN)
             _LOG.info("job_end", job=record.number, state=end, result=result)
             return
 
-    async def _save_often(self, running: _Running) -> None:
+    async def _save_periodically(self, running: _Running) -> None:
         while True:
             await trio.sleep(SAVE_S)
             await self._save(running)
@@ -242,7 +242,7 @@ class Jobs:
     async def _save(
         self, running: _Running, *, end: str = "", result: dict[str, Any] | None = None
     ) -> bool:
-        """Have the figures replicated if they changed; tell whether that is so (or is over)."""
+        """Replicate a job's progress if it changed. Return False if a retry is needed."""
         figures = running.figures()
         if figures == running.saved and not end:
             return True

@@ -1,13 +1,13 @@
-"""The jobs `clone` and `restore`: one tree made what another is or was, by reference.
+"""The `clone` and `restore` jobs, which copy a live or snapshot tree by reference.
 
     spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root)
     cursor  `cfs.fs.client.tree_copy.Cursor`
     result  files, bytes, directories, removed, unchanged
 
-The root leader does it as a client of its own cluster, with the rights of whoever asked. Anybody
-who has a mount may ask, through it (`cfs.fs.gateway.fuse.kernel.controls`), and look at what he has asked
-for. The client is there only while such a job runs, and takes leave of the shards when it is
-interrupted, so that nobody waits for its leases.
+The root leader does the work as a client of its own cluster, with the permissions of the requesting
+user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
+inspect their own jobs. The client exists only while a job runs. It closes its sessions when the job
+is interrupted, so that other clients do not wait for its leases.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ _LOG = structlog.get_logger()
 
 KINDS = ("clone", "restore")
 RATE = 8 << 20
-"""Bytes of metadata a second: some 2,000 files, more than one client makes."""
-KEEP_S = 1.0
-"""How often what was done is made durable and the cursor moves."""
-LEAVE_S = 10.0
+"""Default rate in metadata bytes per second: about 2,000 files, more than a client creates."""
+CHECKPOINT_S = 1.0
+"""Interval between checkpoints, which sync the copy and advance the cursor."""
+CLOSE_TIMEOUT_S = 10.0
 
 Connect = Callable[[trio.Nursery], Awaitable[Files]]
-"""Makes a client whose work goes on in a nursery: `cfs.fs.node.client_node.connect`."""
+"""Creates a client whose tasks run in a nursery: `cfs.fs.node.client_node.connect`."""
 
 
 class FormerQuotas(Protocol):
-    """Gives directories the quotas of removed ones: `cfs.fs.root.commands.quotas`."""
+    """Moves the quotas of removed directories to restored ones: `cfs.fs.root.commands.quotas`."""
 
     async def restore(self, former: int, directory: int, *, anywhere: bool) -> None: ...
 
@@ -60,7 +60,7 @@ class FormerQuotas(Protocol):
 
 
 class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job is to do."""
+    """The source, destination and options of a clone or restore job."""
 
     source: int
     parent: int
@@ -72,7 +72,7 @@ class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TreeJobs:
-    """Starts them for clients, and runs them."""
+    """Starts and runs clone and restore jobs on behalf of clients."""
 
     def __init__(
         self,
@@ -96,11 +96,11 @@ class TreeJobs:
         }  # fmt: skip
 
     def begin(self, nursery: trio.Nursery) -> None:
-        """Name the nursery in which clients live: longer than a job that is cancelled."""
+        """Set the nursery for internal clients, which must outlive a cancelled job."""
         self._nursery = nursery
 
     def reads(self, epoch: int) -> int:
-        """Give the number of a job that reads a snapshot; 0: none."""
+        """Return the number of a job that is reading a snapshot, or 0."""
         active = [job for kind in KINDS for job in self._jobs.active(kind)]
         return next(
             (
@@ -118,13 +118,13 @@ class TreeJobs:
     # --- running
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Run it."""
+        """Run a clone or restore job, adding its path to file system errors."""
         spec = _spec(job.spec)
         try:
             return await self._run(job, spec, context)
         except FsError as error:
-            said = f"{spec.path}: {os.strerror(error.errno)} ({error})"
-            raise FsError(error.errno, said) from error
+            message = f"{spec.path}: {os.strerror(error.errno)} ({error})"
+            raise FsError(error.errno, message) from error
 
     async def _run(self, job: Job, spec: TreeSpec, context: JobContext) -> dict[str, Any]:
         caller = Caller(*spec.caller) if spec.caller is not None else None
@@ -144,10 +144,10 @@ class TreeJobs:
                 anew=files.beside_exclusive, restore_quota=restore_quota,
             )  # fmt: skip
 
-            async def look() -> None:
+            async def count_entries() -> None:
                 context.total = await count(files, spec.source, caller)
 
-            tasks.start_soon(look)
+            tasks.start_soon(count_entries)
             if context.cursor:
                 await copy.resume(context.cursor)
             else:
@@ -155,12 +155,12 @@ class TreeJobs:
                 if quotas is not None and source.project and source.nlink:
                     await quotas.restore_above(spec.parent)
                 await copy.begin(spec.source, spec.parent, spec.name)
-            kept = trio.current_time()
+            checkpoint_at = trio.current_time()
             while await copy.step():
-                if trio.current_time() - kept >= KEEP_S:
-                    await self._keep(files, copy, context)
-                    kept = trio.current_time()
-            await self._keep(files, copy, context)
+                if trio.current_time() - checkpoint_at >= CHECKPOINT_S:
+                    await self._checkpoint(files, copy, context)
+                    checkpoint_at = trio.current_time()
+            await self._checkpoint(files, copy, context)
             tasks.cancel_scope.cancel()
         done = copy.cursor.done
         context.total = context.done
@@ -170,7 +170,7 @@ class TreeJobs:
         }  # fmt: skip
 
     @staticmethod
-    async def _keep(files: Files, copy: TreeCopy, context: JobContext) -> None:
+    async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
         cursor = msgspec.msgpack.encode(copy.cursor)
         entries = copy.cursor.done.entries
         await files.sync()
@@ -178,22 +178,22 @@ class TreeJobs:
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Files]:
-        """Give a client of the root leader's own; cancelled, it closes in its own time."""
+        """Open an internal client, which closes in the background even after cancellation."""
         assert self._nursery is not None
-        over, lost = trio.Event(), trio.CancelScope()
-        files: Files | CfsError = await self._nursery.start(self._live, over, lost)
+        finished, lost = trio.Event(), trio.CancelScope()
+        files: Files | CfsError = await self._nursery.start(self._run_client, finished, lost)
         if isinstance(files, CfsError):
             raise files
         try:
             with lost:
                 yield files
         finally:
-            over.set()
+            finished.set()
         if lost.cancelled_caught:
             raise Unavailable("the connection of the job to its own cluster was lost")
 
-    async def _live(
-        self, over: trio.Event, lost: trio.CancelScope,
+    async def _run_client(
+        self, finished: trio.Event, lost: trio.CancelScope,
         *, task_status: trio.TaskStatus[Files | CfsError],
     ) -> None:  # fmt: skip
         started = False
@@ -202,8 +202,8 @@ class TreeJobs:
                 files = await self._connect(nursery)
                 task_status.started(files)
                 started = True
-                await over.wait()
-                with trio.move_on_after(LEAVE_S):
+                await finished.wait()
+                with trio.move_on_after(CLOSE_TIMEOUT_S):
                     await files.close()
                 nursery.cancel_scope.cancel()
         except CfsError as error:
@@ -219,16 +219,16 @@ class TreeJobs:
 
     async def _take(self, context: Context, request: TakeTree, _payload: Any) -> root.AdminReply:
         self._replica.require()
-        who = request.caller
+        caller = request.caller
         spec = TreeSpec(
             source=request.source, parent=request.parent, name=request.name, path=request.path,
             restore=request.restore, remove=request.remove,
-            caller=(who.uid, who.gid, who.groups) if who is not None else None,
+            caller=(caller.uid, caller.gid, caller.groups) if caller is not None else None,
         )  # fmt: skip
         for job in self._jobs.active(_kind(spec)):
-            if _spec(job.spec) == spec:  # asked again: after a lost answer, or to look at it again
+            if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
                 return root.AdminReply(value={"id": job.number})
-        by = context.peer.name + (f", user {who.uid}" if who is not None else "")
+        by = context.peer.name + (f", user {caller.uid}" if caller is not None else "")
         plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
         number = await self._jobs.start(_kind(spec), plain, started_by=by, rate=request.rate)
         return root.AdminReply(value={"id": number})
@@ -236,7 +236,7 @@ class TreeJobs:
     async def _job(self, _context: Context, request: GetJob, _payload: Any) -> root.AdminReply:
         self._replica.require()
         self._check_own(request.number, request.caller)
-        return self._shown(request.number)
+        return self._describe(request.number)
 
     async def _control(
         self, _context: Context, request: ControlJob, _payload: Any
@@ -244,33 +244,33 @@ class TreeJobs:
         self._replica.require()
         self._check_own(request.number, request.caller)
         await control(self._jobs, request.number, request.action, request.rate)
-        return self._shown(request.number)
+        return self._describe(request.number)
 
     def _check_own(self, number: int, caller: Caller | None) -> None:
-        """Raise NotFound unless it is a job that the caller began, or may begin as root."""
+        """Raise NotFound unless the job is a tree job and the caller is its owner or root."""
         job = self._jobs.find(number)
-        if job.kind not in KINDS or not _is_of(job, caller):
+        if job.kind not in KINDS or not _is_owned_by(job, caller):
             raise NotFound(
                 f"there is no job {number} of yours; an administrator sees all: cfs admin jobs"
             )
 
-    def _shown(self, number: int) -> root.AdminReply:
-        shown = next(j for j in self._jobs.describe() if j.id == number)
-        return root.AdminReply(value=admin.plain(msgspec.structs.replace(shown, spec=None)))
+    def _describe(self, number: int) -> root.AdminReply:
+        job = next(j for j in self._jobs.describe() if j.id == number)
+        return root.AdminReply(value=admin.plain(msgspec.structs.replace(job, spec=None)))
 
 
 async def _free_client() -> None:
-    """Free a client that nobody uses: its parts refer to each other, and hold caches of megabytes.
+    """Garbage-collect a closed client, whose reference cycles hold megabytes of caches.
 
-    As a task of its own it runs when the client's has ended, which refers to it to the last.
+    This is a separate task, so that it runs after the client's task has dropped its reference.
     """
     await trio.lowlevel.checkpoint()
     gc.collect()
 
 
-def _is_of(job: JobRecord, caller: Caller | None) -> bool:
-    of = _spec(job.spec).caller
-    return caller is None or (of is not None and of[0] == caller.uid)
+def _is_owned_by(job: JobRecord, caller: Caller | None) -> bool:
+    owner = _spec(job.spec).caller
+    return caller is None or (owner is not None and owner[0] == caller.uid)
 
 
 def _kind(spec: TreeSpec) -> str:
@@ -285,12 +285,12 @@ def _spec(spec: dict[str, Any]) -> TreeSpec:
     try:
         return msgspec.convert(spec, TreeSpec)
     except msgspec.ValidationError as error:
-        raise Malformed(f"a tree to take over: {error}") from error
+        raise Malformed(f"invalid clone or restore request: {error}") from error
 
 
 def _check(spec: dict[str, Any]) -> None:
-    known = _spec(spec)
-    if known.parent >= PAST:
-        raise Refused("snapshots do not change")
-    if known.source == TRASH:  # which only clients may list
-        raise Refused("the trash is no tree to copy: cfs undelete has things back where they were")
+    parsed = _spec(spec)
+    if parsed.parent >= PAST:
+        raise Refused("snapshots are read-only")
+    if parsed.source == TRASH:  # which only clients may list
+        raise Refused("the trash cannot be copied as a tree: restore files with cfs undelete")

@@ -1,6 +1,6 @@
-"""Secrets that the root group keeps wrapped, and certificates.
+"""The root group's wrapped secrets, and certificate admission.
 
-vault      the authority's key and the volume keys, opened
-master     puts another master key in the place of the one in force
-admission  who may be renewed, and which names are taken
+vault      wraps and unwraps the CA key and the volume keys
+master     rotates the master key
+admission  decides which certificates may be renewed and which names are taken
 """

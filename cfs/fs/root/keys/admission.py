@@ -1,12 +1,13 @@
-"""Who may be renewed, and which names are taken: the root leader's judgement, from its records.
+"""Decides from the root group's records which members may renew and which names are taken.
 
-A certificate is remembered for `KEPT_MS` after it ended, because until then its holder may come
-back: a revoked one must be known as that, and a lost one be there to be revoked. (The command
-`IssueCertificate` forgets those that ended before its `now_ms`: the leader proposes a time that
-lies so far back.)
+A certificate stays on record for `KEPT_MS` after it expires, because its holder may return until
+then: a revoked certificate must be recognised, and a lost one must be revocable. (The command
+`IssueCertificate` deletes records that expired before its `now_ms`, so the leader proposes a time
+that far in the past.)
 
-Older versions forget certificates as soon as they have ended, revoked or not. One that is on no
-record is good if nobody can have revoked it: if no event tells of a revocation since it was issued.
+Older versions delete certificates as soon as they expire, revoked or not. A certificate without a
+record is accepted only if it cannot have been revoked, that is, if the event log shows no
+revocation since it was issued.
 """
 
 from __future__ import annotations
@@ -23,78 +24,88 @@ from cfs.net.certificates import AUTHORITY_VALID_S, Subject
 from cfs.net.clocks import moment
 
 KEPT_MS = AUTHORITY_VALID_S * 1000
-"""As long as an authority lives: 24 records of some 60 bytes a member and year."""
-_ANEW = "; let it join anew: a new token, an empty directory"
+"""Retention of expired certificates: a CA's lifetime, at about 24 x 60 bytes per member-year."""
+_REJOIN_ADVICE = "; join the cluster again with a new token and an empty directory"
 _NODE_ROLES = (Role.META, Role.STORAGE)
 
 
 def check_renewal(state: Reader, peer: Any, now_ms: int) -> None:
-    """Raise Refused when this peer must not have another certificate.
+    """Raise Refused if this peer must not receive a new certificate.
 
-    `detail["reason"]` is `forgotten` when nobody knows any more whether it was revoked.
+    `detail["reason"]` is `forgotten` if it is no longer known whether the peer was revoked.
     """
-    known = _record(state, peer.serial)
-    if known is not None and known.revoked:
-        raise Refused(f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked{_ANEW}")
-    if known is None and getattr(peer, "distrusted", False):
+    record = _record(state, peer.serial)
+    if record is not None and record.revoked:
         raise Refused(
-            f"{peer.role} {peer.name} shows a certificate of an authority that was retired, and "
-            "it is on no record: join anew"
+            f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked{_REJOIN_ADVICE}"
+        )
+    if record is None and getattr(peer, "distrusted", False):
+        raise Refused(
+            f"{peer.role} {peer.name} presented an unrecorded certificate from a "
+            "retired CA: join the cluster again"
         )
     subject: Subject | None = getattr(peer, "subject", None)
     if subject is None or not subject.ended(now_ms / 1000):
         return
     nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
     if peer.role in _NODE_ROLES and (peer.role, peer.name) not in {(n.role, n.name) for n in nodes}:
-        raise Refused(f"{peer.role} node {peer.name} was removed while it was away{_ANEW}")
-    if known is None and may_have_refused(state, subject.not_before_s * 1000):
-        way = (
-            "on a metadata node's machine, make another administrator: "
-            "cfs node recover-admin --dir META_DIR --admin NEW_DIR"
+        raise Refused(
+            f"{peer.role} node {peer.name} was removed while it was offline{_REJOIN_ADVICE}"
+        )
+    if record is None and may_have_refused(state, subject.not_before_s * 1000):
+        advice = (
+            (
+                "on a metadata node's machine, create a new administrator: cfs node "
+                "recover-admin --dir META_DIR --admin NEW_DIR"
+            )
             if peer.role == Role.ADMIN
-            else f"let it in: cfs node readmit --name {peer.name} --role {peer.role}"
+            else f"to admit it, run cfs node readmit --name {peer.name} --role {peer.role}"
         )
         raise Refused(
-            f"the certificate of {peer.role} {peer.name} ended "
-            f"{moment(subject.not_after_s * 1000)}, and a version of cfs that ran since has "
-            f"forgotten whether it was revoked; {way}",
+            (
+                f"the certificate of {peer.role} {peer.name} expired "
+                f"{moment(subject.not_after_s * 1000)}, and an older version of cfs has "
+                f"deleted the record of whether it was revoked; {advice}"
+            ),
             reason="forgotten",
         )
 
 
 def is_revoked(state: Reader, serial: int) -> bool:
-    """Tell whether a certificate is refused."""
-    known = _record(state, serial)
-    return known is not None and known.revoked
+    """Return whether a certificate is revoked."""
+    record = _record(state, serial)
+    return record is not None and record.revoked
 
 
 def node_of(state: Reader, serial: int) -> int:
-    """Give the node that a certificate was issued to; 0: none, or not known."""
-    known = _record(state, serial)
-    return 0 if known is None else known.node_id
+    """Return the id of the node that a certificate was issued to; 0 if none or unknown."""
+    record = _record(state, serial)
+    return 0 if record is None else record.node_id
 
 
 def certificates(state: Reader) -> list[CertificateRecord]:
-    """Read every certificate that is remembered."""
+    """Return all certificate records."""
     return records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX)
 
 
 def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, ...]:
-    """Raise Refused when a member has this name; else give the certificates to revoke with it.
+    """Return the certificates to revoke when reusing a name. Raises Refused if it is taken.
 
-    A name is free when its certificates are revoked or have ended, and a node's when it is out. Who
-    had it and was away since shall not come back as the new one's double.
+    A name is free when its certificates are revoked or expired; a node's name is free when the node
+    is out. The revocation keeps an offline former holder from returning as a duplicate.
     """
     nodes = [r.node for r in records.get_all(state, NodeRecord, records.NODE_PREFIX)]
     same = [n for n in nodes if (n.role, n.name) == (role, name)]
     alive = [n for n in same if n.state != NodeState.OUT]
     if alive:
-        cure = f"cfs admin node drain {name}, then cfs admin node remove {name}, free it"
-        if alive[0].state == NodeState.DOWN:  # nothing can be taken from it any more
-            cure = f"when that one has taken its place, cfs admin node remove {name}"
+        advice = (
+            f"to free this one, run cfs admin node drain {name}, then cfs admin node remove {name}"
+        )
+        if alive[0].state == NodeState.DOWN:  # it cannot be drained
+            advice = f"once the new node has replaced it, run cfs admin node remove {name}"
         raise Refused(
             f"{role} node {name} ({alive[0].host}:{alive[0].port}) is {alive[0].state}: choose "
-            f"another name; {cure}",
+            f"another name; {advice}",
             reason="name",
         )
     if same:
@@ -103,19 +114,21 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
     last_ms = max((c.expires_ms for c in held), default=0)
     if last_ms >= now_ms:
         raise Refused(
-            f"a {role} named {name} is a member already (its certificate ends {moment(last_ms)}): "
-            "choose another name, or, if this machine replaces that one, shut that one out first: "
-            f"cfs node revoke --name {name} --role {role}",
+            (
+                f"a {role} named {name} is a member already (its certificate expires "
+                f"{moment(last_ms)}): choose another name or, if this machine replaces that "
+                f"member, revoke it first: cfs node revoke --name {name} --role {role}"
+            ),
             reason="name",
         )
     return tuple(c.serial for c in held)
 
 
 def check_again(state: Reader, role: str, name: str) -> None:
-    """Raise Refused when who joins again with its token and key was revoked since."""
+    """Raise Refused if a member that repeats its enrolment has been revoked since."""
     held = [c for c in certificates(state) if (c.role, c.name) == (role, name)]
     if held and all(c.revoked for c in held):
-        raise Refused(f"{role} {name} was revoked, and its token with it: make another")
+        raise Refused(f"{role} {name} was revoked together with its token: create a new token")
 
 
 def _record(state: Reader, serial: int) -> CertificateRecord | None:

@@ -1,15 +1,15 @@
-"""Another master key takes the place of the one in force, while the cluster runs: `master-key`.
+"""The `master-key` job, which rotates the master key while the cluster runs.
 
-A metadata node keeps the key in force (`master.key`) and, for a while, the one that follows
-(`master.next`). Both open what the root group keeps wrapped.
+A metadata node stores the current key (`master.key`) and, during a rotation, the next key
+(`master.next`). Either can unwrap the root group's secrets.
 
-    1. the root leader makes the next key, and every metadata node that is up keeps it durably
-    2. what the root group keeps is wrapped anew, secret by secret, the authority's first
-    3. once everything has been open to the next key for `SETTLE_S`, a node gives the old one up
+1. The root leader creates the next key, and every running metadata node stores it durably.
+2. The root group's secrets are rewrapped one by one, starting with the CA key.
+3. Once the next key has unwrapped every secret for `SETTLE_S`, each node deletes the old key.
 
-A leader that dies between any two steps is followed by one that goes on with the key it was given,
-or, where nothing was wrapped with that yet, with another. A node that was away finds that it cannot
-open what the root group keeps, and asks the others.
+If the leader dies between any two steps, its successor continues with the key that it received or,
+if nothing has been wrapped with that key yet, possibly with a new one. A node that was offline
+finds that it cannot unwrap the secrets, and fetches the key from its peers.
 """
 
 from __future__ import annotations
@@ -40,25 +40,29 @@ _LOG = structlog.get_logger()
 KIND = "master-key"
 LOOK_S = 1.0
 SETTLE_S = 5.0
-"""Longer than an entry of an earlier root leader can be on its way: it may be wrapped as before."""
+"""Delay before the old master key is deleted.
+
+It exceeds the time for which an earlier root leader's entry, possibly wrapped with the old key, can
+be in flight.
+"""
 CALL_S = 5.0
-_AWAY = (NodeState.DOWN, NodeState.OUT)
+_OFFLINE = (NodeState.DOWN, NodeState.OUT)
 
 
 def wrapped_secrets(kv: Reader) -> dict[str, bytes]:
-    """Read what the root group keeps wrapped, by name."""
+    """Return the root group's wrapped secrets by name."""
     return {
         name: blob for name, blob in records.read_secrets(kv).items() if blob and name not in PLAIN
     }
 
 
 def mark(key: bytes) -> str:
-    """Name a master key without telling it, as `cfs key split` does."""
+    """Return a master key's fingerprint, as `cfs key split` shows it."""
     return hashlib.blake2b(key, digest_size=4).hexdigest()
 
 
 class MasterKey:
-    """This node's part, and the job. `run` is for every metadata node."""
+    """Rotates the master key: `run` on every metadata node, and the job on the leader."""
 
     def __init__(
         self, *, home: NodeDirectory, node_id: int, replica: RootReplica, vault: Vault,
@@ -72,18 +76,18 @@ class MasterKey:
         self._entropy = entropy
         self._threads = threads
         self._writing = trio.Lock()
-        self._looked_at: Mapping[str, bytes] | None = None
-        self._open_since: float | None = None
-        following = home.next_master_key()
-        vault.following = following if following != vault.master_key else b""
+        self._checked: Mapping[str, bytes] | None = None
+        self._rewrapped_since: float | None = None
+        next_key = home.next_master_key()
+        vault.following = next_key if next_key != vault.master_key else b""
         vault.state = lambda: None if replica.group is None else replica.group.state
         self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
-        self.handlers: Mapping[str, Handler] = {"root.master": self._hand_over}
+        self.handlers: Mapping[str, Handler] = {"root.master": self._exchange_keys}
 
     # --- every metadata node
 
     async def run(self) -> None:
-        """Give the old key up in its time; ask the others when ours opens nothing. For ever."""
+        """Keep this node's master key up to date until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
             try:
@@ -92,43 +96,43 @@ class MasterKey:
                 _LOG.info("master_key_again", error=str(error))
 
     async def look(self) -> None:
-        """Look once."""
+        """Fetch a missing master key from the peers, or delete the old key when it is due."""
         group = self._replica.group
         if group is None:
             return
         secrets = wrapped_secrets(group.state)
-        if self._open_since is None and secrets == self._looked_at:
+        if self._rewrapped_since is None and secrets == self._checked:
             return
-        closed = [n for n, blob in secrets.items() if self._vault.opener(n, blob) is None]
-        if closed:
-            await self._ask_others(closed[0], secrets[closed[0]])
+        unreadable = [n for n, blob in secrets.items() if self._vault.opener(n, blob) is None]
+        if unreadable:
+            await self._fetch_from_peers(unreadable[0], secrets[unreadable[0]])
             return
-        self._looked_at = secrets
-        following = self._vault.following
-        if not following or not secrets or any(
-            self._vault.opener(n, blob) != following for n, blob in secrets.items()
+        self._checked = secrets
+        next_key = self._vault.following
+        if not next_key or not secrets or any(
+            self._vault.opener(n, blob) != next_key for n, blob in secrets.items()
         ):  # fmt: skip
-            self._open_since = None
+            self._rewrapped_since = None
             return
         now = trio.current_time()
-        if self._open_since is None:
-            self._open_since = now
-        elif now - self._open_since >= SETTLE_S:
+        if self._rewrapped_since is None:
+            self._rewrapped_since = now
+        elif now - self._rewrapped_since >= SETTLE_S:
             await self._promote()
 
     async def _promote(self) -> None:
-        """Give the old key up."""
+        """Make the next master key current and delete the old one."""
         async with self._writing:
-            following = self._vault.following
-            if not following:
+            next_key = self._vault.following
+            if not next_key:
                 return
             await self._threads.run(self._home.promote_master_key)
-            self._vault.master_key, self._vault.following = following, b""
-        self._open_since = None
-        _LOG.info("master_key_replaced", key=mark(following))
+            self._vault.master_key, self._vault.following = next_key, b""
+        self._rewrapped_since = None
+        _LOG.info("master_key_replaced", key=mark(next_key))
 
-    async def _ask_others(self, name: str, blob: bytes) -> None:
-        """Have a key that opens a secret from another metadata node. Raises Unavailable."""
+    async def _fetch_from_peers(self, name: str, blob: bytes) -> None:
+        """Fetch the key that unwraps a secret from another metadata node. Raises Unavailable."""
         for node in self._others():
             try:
                 reply, _ = await self._calls.call(
@@ -138,25 +142,28 @@ class MasterKey:
                 continue
             for key in reply.keys:
                 if self._vault.opens(key, name, blob):
-                    await self._keep(key)
+                    await self._store_next(key)
                     return
-        raise Unavailable(f"no metadata node that answers has the master key that opens {name}")
+        raise Unavailable(f"no reachable metadata node has the master key that unwraps {name}")
 
-    async def _hand_over(self, _context: Context, request: MasterKeys, _payload: Any) -> MasterKeys:
-        """Keep a key that is to follow; give those that are here."""
+    async def _exchange_keys(
+        self, _context: Context, request: MasterKeys, _payload: Any
+    ) -> MasterKeys:
+        """Store the offered next master key, and return this node's master keys."""
         for key in request.keys:
             if len(key) != MASTER_KEY_BYTES:
                 raise Malformed(f"a master key has {MASTER_KEY_BYTES} bytes, not {len(key)}")
-            await self._keep(key)
+            await self._store_next(key)
         vault = self._vault
         if request.alone and request.keys == (vault.following,) and self._replica.group is None:
             await self._promote()
         return MasterKeys(keys=tuple(key for key in (vault.master_key, vault.following) if key))
 
-    async def _keep(self, key: bytes) -> None:
-        """Keep a key beside the one in force, durably. Raises Unavailable while another is needed.
+    async def _store_next(self, key: bytes) -> None:
+        """Store the next master key durably.
 
-        One that follows is given up for another only as long as nothing is wrapped with it.
+        An existing next key is replaced only while nothing is wrapped with it; otherwise this
+        raises Unavailable.
         """
         async with self._writing:
             vault = self._vault
@@ -165,10 +172,10 @@ class MasterKey:
             if vault.following and (group := self._replica.group) is not None:
                 secrets = wrapped_secrets(group.state)
                 if any(vault.opener(n, b) == vault.following for n, b in secrets.items()):
-                    raise Unavailable("the master key is being replaced by another already")
+                    raise Unavailable("a master key rotation is already in progress")
             await self._threads.run(self._home.write_next_master_key, key)
             vault.following = key
-            self._looked_at = None
+            self._checked = None
 
     def _others(self) -> list[Node]:
         nodes = [r.node for r in self._replica.nodes()]
@@ -177,32 +184,32 @@ class MasterKey:
     # --- the root leader
 
     async def replace(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Carry the job out, or go on with it."""
+        """Run or resume the master key rotation job."""
         await self._replica.read()
         vault = self._vault
         if job.cursor.decode() != mark(vault.master_key):
             if not vault.following:
-                await self._keep(self._entropy.random_bytes(MASTER_KEY_BYTES))
+                await self._store_next(self._entropy.random_bytes(MASTER_KEY_BYTES))
             new = vault.following
             context.advance(0, cursor=mark(new).encode())
-            context.message = "handing the new key to every metadata node"
-            await self._hand_out(new)
-            context.message = "wrapping secrets anew"
-            await self._wrap_anew(new, context)
-        context.message = "waiting until every metadata node has given the old key up"
-        while vault.following:  # noqa: ASYNC110 - until `look` is content
+            context.message = "distributing the new key to every metadata node"
+            await self._distribute(new)
+            context.message = "rewrapping secrets"
+            await self._rewrap(new, context)
+        context.message = "waiting for every metadata node to delete the old key"
+        while vault.following:  # noqa: ASYNC110 - until `run` promotes the key
             await trio.sleep(LOOK_S)
         for node in self._up():
             while not await self._has_only_new(node):  # noqa: ASYNC110 - another process
                 await trio.sleep(LOOK_S)
-        away = [n.name for n in self._others() if n.state in _AWAY]
-        return {"key": mark(vault.master_key), "away": away}
+        offline = [n.name for n in self._others() if n.state in _OFFLINE]
+        return {"key": mark(vault.master_key), "away": offline}
 
     def _up(self) -> list[Node]:
-        return [n for n in self._others() if n.state not in _AWAY]
+        return [n for n in self._others() if n.state not in _OFFLINE]
 
-    async def _hand_out(self, key: bytes) -> None:
-        """Have every metadata node that is up keep the key. Raises Unavailable, Refused."""
+    async def _distribute(self, key: bytes) -> None:
+        """Store the key on every running metadata node. Raises Unavailable, Refused."""
         nodes = self._up()
         for node in nodes:
             try:
@@ -211,21 +218,22 @@ class MasterKey:
                 )
             except Malformed as error:
                 raise Refused(
-                    f"{node.name} runs older software, which knows one master key only: upgrade it"
+                    f"{node.name} runs older software, which cannot rotate the master "
+                    "key: upgrade it"
                 ) from error
             except CfsError as error:
-                raise Unavailable(f"{node.name} has not taken the new key: {error}") from error
+                raise Unavailable(f"{node.name} did not store the new key: {error}") from error
         voters = self._replica.require().config.voters
-        have = {self._me, *(n.node_id for n in nodes)}
-        if 2 * len(have.intersection(voters)) <= len(voters):
+        holders = {self._me, *(n.node_id for n in nodes)}
+        if 2 * len(holders.intersection(voters)) <= len(voters):
             raise Unavailable("half of the metadata nodes or more are down: start them")
 
-    async def _wrap_anew(self, key: bytes, context: JobContext) -> None:
+    async def _rewrap(self, key: bytes, context: JobContext) -> None:
         vault = self._vault
         async with vault.changing:
             secrets = wrapped_secrets(await self._replica.read())
             context.total = len(secrets)
-            first = records.SECRET_CA  # whatever is wrapped from then on is wrapped with that key
+            first = records.SECRET_CA  # after this one, all new secrets use the new key
             for name in sorted(secrets, key=lambda name: (name != first, name)):
                 if vault.opener(name, secrets[name]) != key:
                     blob = vault.wrap_anew(name, secrets[name], key)

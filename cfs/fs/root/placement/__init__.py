@@ -1,11 +1,11 @@
-"""Where segments lie.
+"""Placement of fragments on storage nodes: planning, repair and movement.
 
-placer      proposes where placement groups and replicas go
-plans       what is to move, by the state of the moment or as it would be
-redundancy  repair, drain, rebalance, tidy: batch by batch
-balancer    starts a rebalance when data lies unevenly
-mover       replaces members of placement groups: copy, switch, seal, prove, drop
-shortener   takes members out of groups that have too many
-fragments   what storage nodes hold of whole groups: listed, fetched, proven, dropped
-gaps        finds segments that lack fragments, by listings alone
+placer      proposes the members of placement groups and Raft groups
+plans       plans data movement for the current or a hypothetical cluster
+redundancy  the repair, drain, rebalance and tidy jobs
+balancer    starts a rebalance when data is unevenly distributed
+mover       replaces members of placement groups: copy, switch, fence, verify, drop
+shortener   removes surplus members from placement groups
+fragments   lists, fetches, verifies and drops the fragments of placement groups
+gaps        finds segments with missing fragments from listings alone
 """

@@ -1,9 +1,10 @@
-"""Starts a rebalance by itself: when capacity was added, or the data lies unevenly.
+"""Starts a rebalance automatically when capacity is added or data is unevenly distributed.
 
-Looked at once nodes and placement have been what they are for `SETTLED_S`: whoever adds three nodes
-or names the racks of ten has them all considered together, or rebalances before. Nothing starts
-while a node is missing or data moves. How uneven is too much, and how fast it may go, are settings
-(`uneven_share`, `quiet_rate`); an operator sees an ordinary job, and may stop it.
+The balance is checked once nodes and placement have been unchanged for `SETTLED_S`, so that several
+changes (adding three nodes, assigning racks to ten) are considered together. An operator can
+rebalance sooner by hand. Nothing starts while a node is down or data is moving. The threshold and
+the rate are the settings `uneven_share` and `quiet_rate`. The rebalance is an ordinary job, which
+an operator can stop.
 """
 
 from __future__ import annotations
@@ -26,41 +27,41 @@ SETTLED_S = 60.0
 
 
 class Balancer:
-    """Looks whether the data lies as it should."""
+    """Monitors the data distribution and starts a rebalance when it is uneven."""
 
     def __init__(self, *, replica: RootReplica, plans: Plans, keeper: Keeper) -> None:
         self._replica = replica
         self._plans = plans
-        self._keeper = keeper
+        self._scheduler = keeper
 
     async def run(self) -> None:
-        """Look again and again, while this node leads."""
+        """Check the data distribution periodically while this node leads."""
         seen: tuple[object, ...] = ()
-        since, judged = trio.current_time(), False
+        since, checked = trio.current_time(), False
         while True:
             await trio.sleep(LOOK_S)
             counters = records.get_counters(self._replica.state)
             share = read_settings(self._replica.state).uneven_share
             now = counters.placement_epoch, share, self._is_quiet()
             if now != seen:
-                seen, since, judged = now, trio.current_time(), False
-            if judged or trio.current_time() - since < SETTLED_S:
+                seen, since, checked = now, trio.current_time(), False
+            if checked or trio.current_time() - since < SETTLED_S:
                 continue
-            judged = True
+            checked = True
             if share and counters.written and self._is_quiet():
                 try:
-                    await self._even_out(share)
+                    await self._rebalance_if_uneven(share)
                 except CfsError as error:
                     _LOG.info("balance_not_judged", error=str(error))
-                    judged = False
+                    checked = False
 
     def _is_quiet(self) -> bool:
         states = {r.node.state for r in self._replica.nodes() if r.node.role == Role.STORAGE}
-        return NodeState.DOWN not in states and not self._keeper.moving()
+        return NodeState.DOWN not in states and not self._scheduler.moving()
 
-    async def _even_out(self, share: float) -> None:
+    async def _rebalance_if_uneven(self, share: float) -> None:
         plan = await self._plans.rebalance()
         if plan.moves and (plan.uneven > share or plan.crowded):
             _LOG.info("data_uneven", furthest=round(plan.uneven, 2), crowded=plan.crowded)
             rate = read_settings(self._replica.state).quiet_rate
-            await self._keeper.start("rebalance", {}, rate=rate)
+            await self._scheduler.start("rebalance", {}, rate=rate)

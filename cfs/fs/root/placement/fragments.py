@@ -1,7 +1,7 @@
-"""The fragments of placement groups as the root leader sees them: listed, fetched, proven, dropped.
+"""Lists, fetches, verifies and drops the fragments of placement groups, for the root leader.
 
-Asks storage nodes and decides nothing about placement. A batch of groups is in memory at a time;
-its caller keeps it small.
+This module calls storage nodes and makes no placement decisions. One batch of groups is in memory
+at a time, and the caller keeps it small.
 """
 
 from __future__ import annotations
@@ -42,18 +42,18 @@ SEAL_S = 15.0
 DROP_S = 30.0
 CALL_FRAGMENTS = 128
 CALL_BYTES = 16 << 20
-"""One request: what pace is kept by, and what a lost reply makes to be looked at again."""
+"""Maximum bytes per request, which is the unit of rate limiting and of retries."""
 TARGETS_AT_ONCE = 4
-ASKED_MAX = 4096
+SEGMENTS_PER_QUERY = 4096
 
 Listing = dict[int, dict[bytes, Copies]]
-"""By group, by segment."""
+"""The stored copies of fragments, by placement group and then by segment."""
 Wanted = tuple[int, Fetch]
-"""A placement group, and a fragment of it that a node is to have."""
+"""A placement group and one of its fragments that a node must fetch."""
 
 
 class Fragments:
-    """Calls to storage nodes about whole groups."""
+    """Calls storage nodes to operate on entire placement groups."""
 
     def __init__(
         self,
@@ -67,7 +67,7 @@ class Fragments:
         self._unreferred = unreferred
 
     def answers(self, node_id: int) -> bool:
-        """Tell whether a storage node is expected to answer."""
+        """Return whether a storage node is expected to respond."""
         node = self._view.node(node_id)
         return (
             node is not None
@@ -76,13 +76,14 @@ class Fragments:
         )
 
     def name_of(self, node_id: int) -> str:
-        """Name a node as people do."""
+        """Return a node's display name."""
         return self._view.name_of(node_id) or f"node {node_id}"
 
     async def listing(self, parties: Mapping[int, Iterable[int]]) -> Listing:
-        """List what `parties` (nodes, by group) hold. Raises what a node that should answer raises.
+        """List the fragments held by `parties`, which names the nodes for each group.
 
-        Nodes that are not expected to answer are passed over.
+        Nodes that are not expected to respond are skipped. Raises Unavailable if another node
+        fails.
         """
         listing: Listing = {group: {} for group in parties}
         groups_of: dict[int, list[int]] = {}
@@ -91,13 +92,13 @@ class Fragments:
                 if self.answers(node):
                     groups_of.setdefault(node, []).append(group)
 
-        async def ask(node: int) -> None:
+        async def call_node(node: int) -> None:
             try:
                 await self._list_node(node, sorted(groups_of[node]), listing)
             except CfsError as error:
                 raise Unavailable(f"{self.name_of(node)} cannot be listed: {error}") from error
 
-        await run_all(ask, groups_of)
+        await run_all(call_node, groups_of)
         return listing
 
     async def _list_node(self, node: int, groups: list[int], listing: Listing) -> None:
@@ -121,10 +122,10 @@ class Fragments:
     async def fetch(
         self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
     ) -> dict[int, str]:
-        """Have nodes (by id) hold fragments; give the groups where that failed, and why.
+        """Make each node fetch its wanted fragments; return the error of each failed group.
 
-        What can never be had, because too few fragments are left anywhere, is a finding of the job
-        unless nothing refers to it; it does not make its group fail.
+        A segment with too few fragments left to rebuild does not fail its group. It becomes a
+        finding of the job, unless it is unreferenced.
         """
         failed: dict[int, str] = {}
         lost: list[bytes] = []
@@ -162,21 +163,22 @@ class Fragments:
         return done
 
     async def note_lost(self, context: JobContext, segments: Sequence[bytes]) -> None:
-        """Count segments that have too few fragments left and that something refers to.
+        """Count the referenced segments that have too few fragments left as findings.
 
-        One that was being written while it was looked at is whole by the time it is referred to.
+        A segment that was being written during the listing is complete by the time it is
+        referenced.
         """
-        for start in range(0, len(segments), ASKED_MAX):
-            asked = list(dict.fromkeys(segments[start : start + ASKED_MAX]))
-            garbage = set(await self._unreferred(asked))
-            for segment in asked:
+        for start in range(0, len(segments), SEGMENTS_PER_QUERY):
+            batch = list(dict.fromkeys(segments[start : start + SEGMENTS_PER_QUERY]))
+            garbage = set(await self._unreferred(batch))
+            for segment in batch:
                 if segment not in garbage and await self._is_lost(segment):
                     context.findings += 1
                     context.last_error = f"segment {segment.hex()} has too few fragments left"
                     _LOG.error("segment_lost", segment=segment.hex())
 
     async def _is_lost(self, segment: bytes) -> bool:
-        """Tell whether too few fragments of a segment are anywhere now."""
+        """Return whether too few fragments of a segment remain on all running nodes."""
         before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
         request = ListFragments(after=before, after_index=65535, limit=16)
         held: set[int] = set()
@@ -186,61 +188,63 @@ class Fragments:
                 reply, _ = await self._calls.call(
                     node.node_id, "store.list", request, timeout_s=LIST_S
                 )
-                found = [info for info in reply.fragments if info.segment == segment]
-                held.update(info.index for info in found)
-                data = max([data, *(info.data for info in found)])
+                infos = [info for info in reply.fragments if info.segment == segment]
+                held.update(info.index for info in infos)
+                data = max([data, *(info.data for info in infos)])
         return len(held) < data
 
     async def garbage(self, segments: list[bytes]) -> set[bytes]:
-        """Give those of a few segments that nothing refers to."""
-        found: set[bytes] = set()
-        for start in range(0, len(segments), ASKED_MAX):
-            found.update(await self._unreferred(segments[start : start + ASKED_MAX]))
-        return found
+        """Return the unreferenced segments among the given ones."""
+        unreferenced: set[bytes] = set()
+        for start in range(0, len(segments), SEGMENTS_PER_QUERY):
+            unreferenced.update(
+                await self._unreferred(segments[start : start + SEGMENTS_PER_QUERY])
+            )
+        return unreferenced
 
     async def seal(self, nodes: Iterable[int], epoch: int) -> None:
-        """Have nodes refuse what older maps would let them take. Raises when one cannot yet."""
+        """Fence nodes against writes that use a map older than `epoch`. Raises Unavailable."""
 
-        async def ask(node: int) -> None:
+        async def call_node(node: int) -> None:
             try:
                 await self._calls.call(node, "store.seal", SealAt(epoch=epoch), timeout_s=SEAL_S)
             except CfsError as error:
                 if self.answers(node):
-                    message = f"{self.name_of(node)} is not sealed: {error}"
+                    message = f"{self.name_of(node)} could not be fenced: {error}"
                     raise Unavailable(message) from error
 
-        await run_all(ask, (node for node in sorted(set(nodes)) if self.answers(node)))
+        await run_all(call_node, (node for node in sorted(set(nodes)) if self.answers(node)))
 
     async def evict(
         self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]]
     ) -> int:
-        """Prove what `node` holds of groups it is no member of, and drop it; give what stays.
+        """Drop a non-member's fragments once verified elsewhere; return how many remain.
 
-        `lists`: the members, by group.
+        `lists` holds the members of each group.
         """
         listing = await self.listing({g: (*members, node) for g, members in lists.items()})
         owed: dict[int, list[tuple[Wanted, Held]]] = {}
-        stays = 0
+        remaining = 0
         for group, segments in listing.items():
             for copies in segments.values():
                 for row in [r for holder, r in copies.held if holder == node]:
                     owner, index = owner_of(copies, row.index, lists[group], node)
                     if owner == 0 or not self.answers(owner):
-                        stays += 1
+                        remaining += 1
                         continue
                     wanted = (group, repair.fetch_of(copies, index))
                     owed.setdefault(owner, []).append((wanted, row))
         for owner, rows in owed.items():
             for start in range(0, len(rows), CALL_FRAGMENTS):
-                stays += await self._prove(
+                remaining += await self._verify_and_drop(
                     context, node, owner, rows[start : start + CALL_FRAGMENTS]
                 )
-        return stays
+        return remaining
 
-    async def _prove(
+    async def _verify_and_drop(
         self, context: JobContext, node: int, owner: int, rows: Sequence[tuple[Wanted, Held]]
     ) -> int:
-        """Have the owner read fragments back, and the node drop what matches; give what stays."""
+        """Verify fragments on `owner` and drop the matches on `node`; return how many remain."""
         await context.pace(sum(row.length for _, row in rows))
         answers = await self._fetch_page(owner, [wanted for wanted, _ in rows])
         proofs = []
@@ -263,24 +267,24 @@ class Fragments:
 
 
 def bytes_of(fetch: Fetch) -> int:
-    """Give the bytes of a fragment."""
+    """Return the size of a fragment in bytes."""
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
 
 
 def pages(rows: Sequence[Wanted]) -> list[list[Wanted]]:
-    """Cut a list into what one call may carry."""
-    made: list[list[Wanted]] = []
+    """Split wanted fragments into pages that each fit in one request."""
+    result: list[list[Wanted]] = []
     size = 0
     for row in rows:
         size += bytes_of(row[1])
-        if not made or size > CALL_BYTES or len(made[-1]) >= CALL_FRAGMENTS:
-            made.append([])
+        if not result or size > CALL_BYTES or len(result[-1]) >= CALL_FRAGMENTS:
+            result.append([])
             size = bytes_of(row[1])
-        made[-1].append(row)
-    return made
+        result[-1].append(row)
+    return result
 
 
 def batched(groups: Iterable[int], size: int) -> list[list[int]]:
-    """Cut groups into batches."""
-    known = list(groups)
-    return [known[at : at + size] for at in range(0, len(known), size)]
+    """Split group numbers into batches of `size`."""
+    numbers = list(groups)
+    return [numbers[at : at + size] for at in range(0, len(numbers), size)]

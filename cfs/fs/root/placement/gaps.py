@@ -1,10 +1,10 @@
-"""Finds segments that lack fragments, by what storage nodes list: nothing is read from disks.
+"""Finds segments with missing fragments from the storage nodes' listings, reading no data.
 
-A fragment that is gone is not damaged where it lies, so nobody who verifies what is there meets it.
-The listings of all nodes are merged, a page of each at a time. A segment counts as lacking some
-when fewer are listed than its form has, more than nodes that are away can account for, and its
-oldest fragment is older than a write takes. What nobody refers to any more may look so, too, and a
-segment of which nothing is left is in no listing: `stripes`, which asks the shards, decides.
+Verifying stored fragments cannot detect one that is absent. So the listings of all nodes are
+merged, one page of each at a time. A segment has a gap if more of its fragments are missing than
+offline nodes can account for, and its oldest fragment is older than a write takes. Unreferenced
+segments may look the same, and a completely lost segment appears in no listing, so `stripes`, which
+queries the shards, makes the final decision.
 """
 
 from __future__ import annotations
@@ -24,36 +24,36 @@ from cfs.net.tasks import run_all
 PAGE = 1000
 ASK_S = 10.0
 WRITTEN_S = 10
-"""A segment's fragments are all written within this, or the write has failed."""
+"""The time within which a successful write stores all fragments of a segment."""
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
 class Listed(msgspec.Struct, frozen=True, kw_only=True):
-    """What one step found."""
+    """The cursor and the incomplete segments of one search step."""
 
     after: bytes
-    """The last segment looked at."""
+    """The last segment examined."""
     end: bool
     gaps: tuple[bytes, ...] = ()
     """Segments that lack fragments, in order."""
 
 
 class Gaps:
-    """The search; keeps nothing between steps."""
+    """Searches for missing fragments page by page, keeping no state between steps."""
 
     def __init__(self, *, view: ClusterView, calls: Calls) -> None:
         self._view = view
         self._calls = calls
 
     async def step(self, after: bytes, nodes: Collection[int]) -> Listed:
-        """Look at the next segments after `after`; with `nodes`, only at what those should hold.
+        """Examine the segments after `after`; with `nodes`, report only gaps on those nodes.
 
-        Raises what a storage node raises that does not answer.
+        Raises the error of any storage node that does not respond.
         """
         held: dict[bytes, list[tuple[int, FragmentInfo]]] = {}
         bounds: list[bytes] = []
 
-        async def ask(node: int) -> None:
+        async def list_node(node: int) -> None:
             request = ListFragments(after=after, after_index=65535, limit=PAGE)
             reply, _ = await self._calls.call(node, "store.list", request, timeout_s=ASK_S)
             for info in reply.fragments:
@@ -61,30 +61,31 @@ class Gaps:
             if not reply.end and reply.fragments:
                 bounds.append(reply.fragments[-1].segment)
 
-        known = self._view.map.nodes
+        all_nodes = self._view.map.nodes
         await run_all(
-            ask, [n.node_id for n in known if n.role == Role.STORAGE and n.state in _SERVING]
+            list_node,
+            [n.node_id for n in all_nodes if n.role == Role.STORAGE and n.state in _SERVING],
         )
-        # Of the segment that ends a page there may be more on the next one.
+        # The last segment of a page may have more fragments on the next page.
         bound = min(bounds, default=None)
-        whole = [segment for segment in sorted(held) if bound is None or segment < bound]
+        fully_listed = [segment for segment in sorted(held) if bound is None or segment < bound]
         return Listed(
-            after=whole[-1] if whole else after,
+            after=fully_listed[-1] if fully_listed else after,
             end=bound is None,
-            gaps=tuple(s for s in whole if self._lacks(s, held[s], nodes)),
+            gaps=tuple(s for s in fully_listed if self._lacks(s, held[s], nodes)),
         )
 
     def _lacks(
         self, segment: bytes, held: list[tuple[int, FragmentInfo]], nodes: Collection[int]
     ) -> bool:
-        form = held[0][1]
-        missing = form.data + form.parity - len({info.index for _, info in held})
+        first = held[0][1]
+        missing = first.data + first.parity - len({info.index for _, info in held})
         if missing <= 0 or max(info.age_s for _, info in held) < WRITTEN_S:
             return False
         placement = self._view.map.placement
         members = placement[placement_group_of(SegmentId(segment), len(placement))]
-        having = {node for node, _ in held}
+        holders = {node for node, _ in held}
         serving = {n.node_id for n in self._view.map.nodes if n.state in _SERVING}
-        if nodes and not any(n in nodes and n not in having for n in members):
+        if nodes and not any(n in nodes and n not in holders for n in members):
             return False
         return missing > sum(n not in serving for n in members)

@@ -1,21 +1,22 @@
-"""Replaces members of placement groups, a batch at a time (`cfs.core.root.moves`: the states).
+"""Replaces members of placement groups in batches; `cfs.core.root.moves` defines the states.
 
-    copying    list what everybody holds; the target fetches what it lacks (copied, or rebuilt)
-    switch     the list names the target: the map shows it, storage nodes require its epoch
-    seal       every member that answers has that map on disk, and is done with older writes
-    final      list again; the target fetches what came meanwhile
-    prove      the target reads back every fragment of the source, the source drops what matches
+    copying    list all members' fragments; the target copies or rebuilds those that it lacks
+    switch     the member list names the target; storage nodes require the new map's epoch
+    fence      every responding member has that map on disk and has finished older writes
+    final      list again; the target fetches the fragments written meanwhile
+    verify     the target reads back every fragment of the source, which drops those that match
     end
 
-A list that is too long loses its last member the same way, without a target: `switch` comes first,
-since the others may hold what the group needs already; what they lack of it they fetch to prove it.
-If something cannot be proven, it is a member again. One that is out is done without.
+A list that is too long loses its last member in the same way, without a target. `switch` comes
+first, because the other members may already hold all that the group needs; they fetch the rest
+during verification. If a fragment cannot be verified, the node becomes a member again. If the node
+is out, the move finishes without it.
 
-Every state is in the root group, so another leader goes on wherever this one stopped, and each step
-may be done again. One batch is under way at a time. When a target goes down before the switch, the
-move is given up; after it, the move waits, and turns back once that node is out: the source drops
-nothing before it is proven elsewhere. A source that does not answer is done without: what it held
-is rebuilt from the others, and it is tidied when it comes back.
+Every state is stored in the root group, so another leader can resume at any point, and each step is
+idempotent. One batch is in progress at a time. If a target goes down before the switch, the move is
+abandoned. After the switch, the move waits, and is reversed once that node is out; the source drops
+no fragment before it is verified elsewhere. If the source does not respond, its fragments are
+rebuilt from the other members, and it is tidied when it returns.
 """
 
 from __future__ import annotations
@@ -41,50 +42,49 @@ _Moves = dict[int, MoveRecord]
 
 
 class Mover:
-    """Carries moves out."""
+    """Executes the moves of placement group members."""
 
     def __init__(self, *, replica: RootReplica, fragments: Fragments) -> None:
         self._replica = replica
         self._fragments = fragments
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
         self._lists: tuple[int, list[PlacementRecord]] = (-1, [])
 
     def lists(self) -> list[PlacementRecord]:
-        """Read every placement list; a copy that is the caller's.
+        """Return a copy of all placement lists.
 
-        Kept until placement changes: reading 1024 records takes some milliseconds.
+        They are cached until placement changes, because reading 1024 records takes milliseconds.
         """
         state = self._replica.state
         epoch = records.get_counters(state).placement_epoch
         if self._lists[0] != epoch:
-            found = records.get_all(state, PlacementRecord, records.PLACEMENT_PREFIX)
-            self._lists = epoch, found
+            placements = records.get_all(state, PlacementRecord, records.PLACEMENT_PREFIX)
+            self._lists = epoch, placements
         return list(self._lists[1])
 
     def open_moves(self) -> _Moves:
-        """Read the moves that are under way, by group."""
+        """Return the moves in progress, by placement group."""
         lists = enumerate(self.lists())
         return {number: r.move for number, r in lists if r.move is not None}
 
     async def move(
         self, context: JobContext, wanted: Sequence[Replacement], planned: Sequence[PlacementRecord]
     ) -> int:
-        """Begin moves and take them, and those begun earlier, as far as they go.
+        """Begin moves, advance all open moves as far as possible, and return how many began.
 
-        Passed over are groups whose list is not what it was when this was `planned`: another job
-        had its turn meanwhile. Gives how many were begun.
+        A group is skipped if another job has changed its members since `planned` was read.
         """
-        async with self._turn:
-            known = self.lists()
-            fresh = [w for w in wanted if known[w.group].members == planned[w.group].members]
+        async with self._lock:
+            placements = self.lists()
+            fresh = [w for w in wanted if placements[w.group].members == planned[w.group].members]
             if fresh:
                 await self._replica.propose(commands.BeginMoves(moves=tuple(fresh)))
             await self._advance(context)
         return len(fresh)
 
     async def cut(self, context: JobContext, groups: Sequence[int]) -> int:
-        """Let the last members leave lists that are too long; give how many did."""
-        async with self._turn:
+        """Remove the last member of each over-long list; return how many were removed."""
+        async with self._lock:
             before = self.lists()
             await self._replica.propose(commands.CutLists(groups=tuple(groups)))
             await self._advance(context)
@@ -92,30 +92,30 @@ class Mover:
         return sum(len(after[g].members) < len(before[g].members) for g in groups)
 
     async def settle(self, context: JobContext) -> None:
-        """Take moves that were begun as far as they go."""
+        """Advance all open moves as far as possible."""
         await self.move(context, (), ())
 
     async def complete(
         self, context: JobContext, node: int, groups: Iterable[int]
     ) -> dict[int, str]:
-        """Have a member hold all it should of these groups; give what failed, by group."""
-        async with self._turn:
+        """Rebuild a member's missing fragments in these groups; return errors by group."""
+        async with self._lock:
             return await self._complete(context, node, groups)
 
     async def _complete(
         self, context: JobContext, node: int, groups: Iterable[int]
     ) -> dict[int, str]:
-        known = self.lists()
-        lists = {g: known[g].members for g in groups if node in known[g].members}
+        placements = self.lists()
+        lists = {g: placements[g].members for g in groups if node in placements[g].members}
         listing = await self._fragments.listing(lists)
         wanted: list[Wanted] = []
         failed: dict[int, str] = {}
         for group, members in lists.items():
-            found = await self._lacking(context, listing, group, members, members.index(node), 0)
-            if isinstance(found, str):
-                failed[group] = found
+            missing = await self._lacking(context, listing, group, members, members.index(node), 0)
+            if isinstance(missing, str):
+                failed[group] = missing
             else:
-                wanted += found
+                wanted += missing
         return failed | await self._fragments.fetch(context, {node: wanted})
 
     # --- one round over all open moves
@@ -126,8 +126,8 @@ class Mover:
         if copying:
             context.message = f"copying {len(copying)} groups"
             failed = await self._copy(context, copying)
-            for group, why in failed.items():
-                context.last_error = f"placement group {group}: {why}"
+            for group, reason in failed.items():
+                context.last_error = f"placement group {group}: {reason}"
             if failed:
                 await self._replica.propose(commands.EndMoves(groups=tuple(failed)))
             ready = tuple(g for g in copying if g not in failed)
@@ -145,33 +145,33 @@ class Mover:
             await self._finish_leaving(context, leaving)
 
     async def _settle_targets(self) -> None:
-        """Give up or turn back moves whose target is gone."""
-        given_up: list[int] = []
-        turned: list[int] = []
+        """Abandon or reverse the moves whose target is unavailable."""
+        abandoned: list[int] = []
+        reverted: list[int] = []
         for group, move in self.open_moves().items():
             if not move.target or self._fragments.answers(move.target):
                 continue
             if not move.switched:
-                given_up.append(group)
+                abandoned.append(group)
             elif self._is_out(move.target) and self._fragments.answers(move.source):
-                turned.append(group)
+                reverted.append(group)
             elif self._is_out(move.target):
-                given_up.append(group)  # both are gone: repair begins anew
-        if given_up:
-            _LOG.info("moves_given_up", groups=len(given_up))
-            groups = tuple(given_up)
+                abandoned.append(group)  # both nodes are unavailable: the repair starts over
+        if abandoned:
+            _LOG.info("moves_given_up", groups=len(abandoned))
+            groups = tuple(abandoned)
             await self._replica.propose(commands.EndMoves(groups=groups, unproven=groups))
-        if turned:
-            _LOG.info("moves_turned", groups=len(turned))
-            await self._replica.propose(commands.TurnMoves(groups=tuple(turned)))
+        if reverted:
+            _LOG.info("moves_turned", groups=len(reverted))
+            await self._replica.propose(commands.TurnMoves(groups=tuple(reverted)))
 
     async def _finish(self, context: JobContext, switched: _Moves) -> None:
         lists = self.lists()
         epoch = max(lists[g].epoch for g in switched)
-        context.message = f"sealing {len(switched)} groups"
+        context.message = f"fencing {len(switched)} groups"
         parties = {n for g, m in switched.items() for n in (*lists[g].members, m.source)}
         await self._fragments.seal(parties, epoch)
-        context.message = f"proving {len(switched)} groups"
+        context.message = f"verifying {len(switched)} groups"
         failed = await self._copy(context, switched)
         by_source: dict[int, list[int]] = {}
         for group, move in switched.items():
@@ -182,7 +182,7 @@ class Mover:
         for source, groups in by_source.items():
             done += groups
             members = {g: lists[g].members for g in groups}
-            if await self._stays(context, source, members):
+            if await self._evict_source(context, source, members):
                 unproven += groups
         if done:
             await self._replica.propose(
@@ -191,19 +191,19 @@ class Mover:
         require_whole(failed)
 
     async def _finish_leaving(self, context: JobContext, leaving: _Moves) -> None:
-        """Have members that leave without a successor drop what is proven to be in its place."""
+        """Finish moves without a target: leaving members drop fragments verified elsewhere."""
         lists = self.lists()
         out = {g: m for g, m in leaving.items() if self._is_out(m.source)}
         if out:
-            await self._do_without(context, out)
+            await self._finish_without_source(context, out)
             leaving = {g: m for g, m in leaving.items() if g not in out}
         if not leaving:
             return
         silent = {m.source for m in leaving.values() if not self._fragments.answers(m.source)}
         if silent:
             names = ", ".join(self._fragments.name_of(n) for n in sorted(silent))
-            raise Unavailable(f"{names} leaves groups and does not answer: start it")
-        context.message = f"proving what leaves {len(leaving)} groups"
+            raise Unavailable(f"{names} is leaving placement groups but does not respond: start it")
+        context.message = f"verifying the fragments of members that leave {len(leaving)} groups"
         parties = {n for g, m in leaving.items() for n in (*lists[g].members, m.source)}
         await self._fragments.seal(parties, max(lists[g].epoch for g in leaving))
         needed: list[int] = []
@@ -219,8 +219,8 @@ class Mover:
         if done:
             await self._replica.propose(commands.EndMoves(groups=done))
 
-    async def _do_without(self, context: JobContext, leaving: _Moves) -> None:
-        """Have those who stay hold all that is needed; who left is tidied if it comes back."""
+    async def _finish_without_source(self, context: JobContext, leaving: _Moves) -> None:
+        """Complete the remaining members without the lost node, which is tidied if it returns."""
         lists = self.lists()
         context.message = f"completing {len(leaving)} groups that a lost node leaves"
         staying = {n for g in leaving for n in lists[g].members if self._fragments.answers(n)}
@@ -233,21 +233,21 @@ class Mover:
             await self._replica.propose(commands.EndMoves(groups=done, unproven=done))
         require_whole(failed)
 
-    async def _stays(
+    async def _evict_source(
         self, context: JobContext, source: int, members: dict[int, tuple[int, ...]]
     ) -> bool:
-        """Have a source drop what is proven elsewhere; tell whether it may still hold something."""
+        """Drop a source's fragments once verified elsewhere; return whether any may remain."""
         if not self._fragments.answers(source):
             return True
         return bool(await self._fragments.evict(context, source, members))
 
     async def _copy(self, context: JobContext, moves: _Moves) -> dict[int, str]:
-        """Have every target hold what it should; give the groups where that failed, and why."""
-        known = self.lists()
+        """Copy missing fragments to every target; return the error of each failed group."""
+        placements = self.lists()
         lists: dict[int, tuple[int, ...]] = {}
         parties: dict[int, tuple[int, ...]] = {}
         for group, move in moves.items():
-            members = list(known[group].members)
+            members = list(placements[group].members)
             members[move.position] = move.target
             lists[group] = tuple(members)
             parties[group] = (*members, move.source)
@@ -255,13 +255,13 @@ class Mover:
         wanted: dict[int, list[Wanted]] = {}
         failed: dict[int, str] = {}
         for group, move in moves.items():
-            found = await self._lacking(
+            missing = await self._lacking(
                 context, listing, group, lists[group], move.position, move.source
             )
-            if isinstance(found, str):
-                failed[group] = found
+            if isinstance(missing, str):
+                failed[group] = missing
             else:
-                wanted.setdefault(move.target, []).extend(found)
+                wanted.setdefault(move.target, []).extend(missing)
         return failed | await self._fragments.fetch(context, wanted)
 
     async def _lacking(
@@ -273,19 +273,19 @@ class Mover:
         position: int,
         source: int,
     ) -> list[Wanted] | str:
-        """List what the member at `position` lacks; a string says why that cannot be had now."""
+        """Return the fragments that a member lacks, or the reason why they are unavailable."""
         wanted: list[Wanted] = []
-        hopeless: list[bytes] = []
+        unrecoverable: list[bytes] = []
         answers = self._fragments.answers(source)
         for segment, copies in listing[group].items():
             for index in repair.lacking(copies, members, position, source, source_answers=answers):
                 if repair.is_hopeless(copies, index):
-                    hopeless.append(segment)
+                    unrecoverable.append(segment)
                 else:
                     wanted.append((group, repair.fetch_of(copies, index)))
-        if hopeless:
-            garbage = await self._fragments.garbage(hopeless)
-            lost = [s for s in hopeless if s not in garbage]
+        if unrecoverable:
+            garbage = await self._fragments.garbage(unrecoverable)
+            lost = [s for s in unrecoverable if s not in garbage]
             silent = [n for n in members if not self._fragments.answers(n)]
             if lost and silent:
                 names = ", ".join(self._fragments.name_of(n) for n in silent)
@@ -294,12 +294,12 @@ class Mover:
         return wanted
 
     def _is_out(self, node_id: int) -> bool:
-        known = next((r.node for r in self._replica.nodes() if r.node.node_id == node_id), None)
-        return known is None or known.state == NodeState.OUT
+        node = next((r.node for r in self._replica.nodes() if r.node.node_id == node_id), None)
+        return node is None or node.state == NodeState.OUT
 
 
 def require_whole(failed: Mapping[int, str]) -> None:
-    """Raise Unavailable when groups lack something; `failed`: why, by group."""
+    """Raise Unavailable if any group is incomplete; `failed` holds the errors by group."""
     if failed:
-        group, why = next(iter(failed.items()))
-        raise Unavailable(f"{len(failed)} groups are not whole yet, group {group}: {why}")
+        group, reason = next(iter(failed.items()))
+        raise Unavailable(f"{len(failed)} groups are incomplete, group {group}: {reason}")

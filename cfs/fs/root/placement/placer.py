@@ -1,9 +1,9 @@
-"""Proposes where placement groups and Raft replicas go, whenever nodes or states changed.
+"""Proposes the members of placement groups and Raft groups whenever nodes change.
 
-Storage: until the first client has a session nothing can have been written: every list is planned
-afresh. From then on lists only grow at their end, while they are short. Moving data is another
-worker's work. Replicas: onto nodes that are in, off nodes that are out or draining; nothing moves
-while a metadata node is down unless something must.
+Storage: nothing can have been written before the first client session, so until then every list is
+planned from scratch. After that, short lists only grow at their end; moving data is left to other
+workers. Replicas: they move to nodes that are in, and off nodes that are out or draining. While a
+metadata node is down, replicas move only if some must.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _LOG = structlog.get_logger()
 
 
 class Placer:
-    """Plans from the applied state and proposes; the machine refuses a plan that is stale."""
+    """Plans and proposes placement changes; the state machine rejects stale plans."""
 
     def __init__(self, replica: RootReplica, worker: Worker, threads: Threads) -> None:
         self._replica = replica
@@ -33,7 +33,7 @@ class Placer:
         self._planned = 0
 
     def begin(self) -> None:
-        """Start over with a new term."""
+        """Reset the placer for a new leadership term."""
         self._planned = 0
 
     async def look(self) -> None:
@@ -41,30 +41,30 @@ class Placer:
         counters = records.get_counters(self._replica.state)
         if counters.placement_epoch == self._planned:
             return
-        known = read_map(self._replica.state)
-        if known is None:
+        cluster_map = read_map(self._replica.state)
+        if cluster_map is None:
             return
         self._worker.state = "planning"
         try:
-            await self._propose(known, counters)
+            await self._propose(cluster_map, counters)
             self._worker.last_error = ""
         except CfsError as error:
-            if not isinstance(error, Retryable):  # those are planned anew at the next look
+            if not isinstance(error, Retryable):  # those are retried at the next poll
                 self._worker.last_error = str(error)
             raise
         finally:
             self._worker.state = "idle"
 
-    async def _propose(self, known: ClusterMap, counters: records.Counters) -> None:
+    async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
         epoch = counters.placement_epoch
-        # In a thread: 1024 groups over 100 nodes take a second, and Raft shares this loop. What
-        # changes meanwhile makes the machine refuse the plan.
-        lists = await self._threads.run(plan_lists, known, counters.written)
+        # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
+        # loop. A concurrent change makes the state machine reject the plan.
+        lists = await self._threads.run(plan_lists, cluster_map, counters.written)
         if lists:
             _LOG.info("placement_change", lists=len(lists))
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
-        groups = await self._threads.run(plan_groups, known)
+        groups = await self._threads.run(plan_groups, cluster_map)
         if groups:
             _LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
@@ -74,40 +74,40 @@ class Placer:
 
 
 def plan_lists(
-    known: ClusterMap,
+    cluster_map: ClusterMap,
     written: bool,  # noqa: FBT001 - `Threads.run` passes by position
 ) -> tuple[tuple[int, tuple[int, ...]], ...]:
-    """Give the placement lists to change; `written`: data may exist."""
-    storage = [n for n in known.nodes if n.role == Role.STORAGE]
+    """Return the placement lists to change. `written` means that data may exist."""
+    storage = [n for n in cluster_map.nodes if n.role == Role.STORAGE]
     targets = [
         Target(node_id=n.node_id, domain=n.domain, weight=n.weight)
         for n in storage
         if n.state == NodeState.IN
     ]
     if not written:
-        fresh = planner.fresh(targets, len(known.placement), known.profile.total)
+        fresh = planner.fresh(targets, len(cluster_map.placement), cluster_map.profile.total)
         return tuple(
             (number, members)
             for number, members in enumerate(fresh)
-            if members != known.placement[number]
+            if members != cluster_map.placement[number]
         )
     targets += [
         Target(node_id=n.node_id, domain=n.domain, weight=0.0)
         for n in storage
         if n.state != NodeState.IN
     ]
-    moving = {move.group for move in known.moves}
-    grown = planner.fill(known.placement, targets, known.profile.total)
+    moving = {move.group for move in cluster_map.moves}
+    grown = planner.fill(cluster_map.placement, targets, cluster_map.profile.total)
     return tuple((group, members) for group, members in grown.items() if group not in moving)
 
 
-def plan_groups(known: ClusterMap) -> tuple[ShardPlacement, ...]:
-    """Give the Raft groups whose replicas or preferred leader should change."""
-    metas = [n for n in known.nodes if n.role == Role.META]
+def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
+    """Return the Raft groups whose replicas or preferred leader should change."""
+    metas = [n for n in cluster_map.nodes if n.role == Role.META]
     staying = [n for n in metas if n.state in (NodeState.IN, NodeState.DOWN)]
     hosts = [replicas.Host(node_id=n.node_id, domain=n.domain) for n in staying]
     if any(n.state == NodeState.DOWN for n in staying):
         stay = {n.node_id for n in staying}
-        if all(set(g.voters) <= stay for g in known.groups):
+        if all(set(g.voters) <= stay for g in cluster_map.groups):
             return ()
-    return tuple(replicas.plan(known.groups, hosts))
+    return tuple(replicas.plan(cluster_map.groups, hosts))

@@ -1,7 +1,7 @@
-"""Plans of what is to move between storage nodes, made from the state of the moment.
+"""Plans data movement between storage nodes from the current cluster state.
 
-What a plan would change is asked before it runs: by operators (`rebalance --dry-run`, `node set`),
-and by the `Keeper`, which starts a rebalance when the cluster is uneven.
+Plans are also previewed without being run: by operators (`rebalance --dry-run`, `node set`), and by
+the `Balancer`, which starts a rebalance when the cluster is uneven.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ _Lists = Sequence[tuple[int, ...]]
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """Every move of a rebalance, and the lists it leads to."""
+    """The moves of a rebalance and the resulting placement lists."""
 
     moves: Moves
     loads: dict[int, tuple[int, int]]
-    """Groups now and then, by storage node."""
+    """Each storage node's number of placement groups before and after the rebalance."""
     lists: list[tuple[int, ...]]
     crowded: int
-    """Groups with more members in a unit, as a rack, than there must be."""
+    """Number of groups with more members than necessary in one domain, such as a rack."""
 
     @property
     def uneven(self) -> float:
-        """Give how far the furthest node is from its share, in parts of that."""
+        """The largest relative deviation of a node's load from its fair share."""
         return max((abs(then - now) / then for now, then in self.loads.values() if then), default=0)
 
 
 class Plans:
-    """Makes them; nothing here changes anything."""
+    """Computes data movement plans without changing any state."""
 
     def __init__(
         self, *, replica: RootReplica, mover: Mover, detector: Detector, threads: Threads
@@ -52,7 +52,7 @@ class Plans:
         self._threads = threads
 
     def leaving(self, nodes: Collection[int]) -> Moves:
-        """Give what empties nodes, most endangered groups first. Call it in a thread."""
+        """Return the moves that empty nodes, most endangered groups first. Call in a thread."""
         lists = self._lists()
         down = [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
         return planner.replace(
@@ -60,31 +60,33 @@ class Plans:
         )
 
     def basis(self) -> tuple[object, ...]:
-        """Give what plans are made from, beside the lists: another value calls for another plan."""
+        """Return the node properties that plans depend on; a change invalidates a plan."""
         return tuple((r.node.domain, r.node.state, r.node.weight) for r in self._replica.nodes())
 
     def even(self) -> Moves:
-        """Give the next moves of a rebalance. Call it in a thread."""
+        """Return the next moves of a rebalance. Call this in a thread."""
         lists = self._lists()
         return planner.even(lists, self._targets(NodeState.DOWN), self._slots(lists), len(lists))
 
     async def rebalance(self, changed: Node | None = None) -> Plan:
-        """Give a whole rebalance; with `changed`, as it would be were that node like this."""
+        """Plan a complete rebalance, optionally as if one node were `changed`."""
         lists = self._lists()
         targets = self._targets(NodeState.DOWN, changed=changed)
-        return await self._threads.run(_whole_plan, lists, targets, self._slots(lists))
+        return await self._threads.run(_full_plan, lists, targets, self._slots(lists))
 
     async def replicas(self, changed: Node) -> int:
-        """Count the metadata replicas that would move were a node like this."""
-        known = read_map(self._replica.state)
-        assert known is not None
-        nodes = tuple(changed if n.node_id == changed.node_id else n for n in known.nodes)
-        planned = await self._threads.run(plan_groups, msgspec.structs.replace(known, nodes=nodes))
-        before = {g.group: set(g.voters) for g in known.groups}
+        """Count the metadata replicas that would move if a node were `changed`."""
+        cluster_map = read_map(self._replica.state)
+        assert cluster_map is not None
+        nodes = tuple(changed if n.node_id == changed.node_id else n for n in cluster_map.nodes)
+        planned = await self._threads.run(
+            plan_groups, msgspec.structs.replace(cluster_map, nodes=nodes)
+        )
+        before = {g.group: set(g.voters) for g in cluster_map.groups}
         return sum(len(set(g.voters) - before[g.group]) for g in planned)
 
     def bytes_a_group(self, node_id: int) -> int:
-        """Estimate what a group weighs on a node; on the average node when that one is silent."""
+        """Estimate a node's bytes per placement group; the average if it has not reported."""
         loads = _loads(self._lists())
         stored = {
             n: beat.heartbeat.store.stored
@@ -100,9 +102,10 @@ class Plans:
         return [r.members for r in self._mover.lists()]
 
     def _targets(self, *also: NodeState, changed: Node | None = None) -> list[Target]:
-        """Give every storage node; those that take nothing weigh nothing, but keep their domain.
+        """Return all storage nodes as targets; those that accept no data have weight 0.
 
-        `also`: nodes that were in and are so now count too.
+        Such nodes keep their failure domain. A node that was in and is now in one of the states
+        `also` keeps its weight.
         """
         targets = []
         for record in self._replica.nodes():
@@ -110,8 +113,8 @@ class Plans:
             if changed is not None and node.node_id == changed.node_id:
                 node = changed
             if node.role == Role.STORAGE:
-                lately = node.state in also and record.resting == NodeState.IN
-                weight = node.weight if node.state == NodeState.IN or lately else 0.0
+                was_in = node.state in also and record.resting == NodeState.IN
+                weight = node.weight if node.state == NodeState.IN or was_in else 0.0
                 targets.append(Target(node_id=node.node_id, domain=node.domain, weight=weight))
         return targets
 
@@ -120,7 +123,7 @@ class Plans:
         return max([total, *(len(members) for members in lists)])
 
 
-def _whole_plan(lists: list[tuple[int, ...]], targets: list[Target], slots: int) -> Plan:
+def _full_plan(lists: list[tuple[int, ...]], targets: list[Target], slots: int) -> Plan:
     before = _loads(lists)
     crowded = planner.crowded(lists, targets, slots)
     moves: Moves = []

@@ -1,13 +1,13 @@
-"""The jobs that keep every placement group whole, and balanced: what is to move, in which order.
+"""The jobs that keep placement groups complete and balanced.
 
-    repair      positions of nodes that are out move to others, most endangered groups first;
-                with `node`: what its disks lost is made anew, in place
-    drain       everything leaves a node; storage: its positions, metadata: its replicas
-    rebalance   positions move from nodes above their share to those below, as few as can be
-    tidy        a node that came back drops what is others' by now, proven there first
+    repair      moves positions off nodes that are out, most endangered groups first; with `node`,
+                rebuilds that node's lost fragments in place
+    drain       empties a node: a storage node of its positions, a metadata node of its replicas
+    rebalance   moves as few positions as possible from overloaded to underloaded nodes
+    tidy        drops a returned node's obsolete fragments after verifying them on their new nodes
 
-Each has `Plans` say what is to move by the state of the moment and the `Mover` carry it out, batch
-after batch, until nothing is left: there is no cursor, so any leader may go on. Batches are cut by
+Each job gets its moves from `Plans`, based on the current state, and runs them through the `Mover`
+in batches until none are left. There is no cursor, so any leader can resume. Batches are limited by
 bytes.
 """
 
@@ -37,20 +37,21 @@ from cfs.net.ports import Threads
 
 BATCH_BYTES = 256 << 20
 BATCH_GROUPS = 128
-"""More would make a fault in between cost more to be looked at again."""
+"""Maximum groups per batch, which limits the work repeated after a failure."""
 WAIT_S = 0.5
 DOWN_WAIT_S = 60.0
-"""A drain waits for who was heard of so lately: under load a node may be taken for down."""
+"""How long a drain waits for a down node, which may only have been marked down under load."""
 
 REPLACE = (
-    ": start it, or let another node join in its place; what it held is made anew there (see "
-    "cfs admin jobs), and then it can be removed"
+    ": start it, or add a replacement node if there is none yet; its data is rebuilt "
+    "on other nodes once it has been down for grace_s (see cfs admin jobs), and then "
+    "it can be removed"
 )
-"""What helps with a node that is away, which cannot be drained."""
+"""The advice for a node that is offline and therefore cannot be drained."""
 
 
 class Redundancy:
-    """See the module. `kinds` are to be registered."""
+    """Implements the repair, drain, rebalance and tidy jobs; the caller registers `kinds`."""
 
     def __init__(
         self,
@@ -92,7 +93,7 @@ class Redundancy:
     # --- jobs
 
     async def repair(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Re-home what was on nodes that are out; or fill a node's lost disks anew."""
+        """Rebuild the data of nodes that are out, or one node's lost fragments."""
         if "node" in job.spec:
             return await self._refill(job, context)
 
@@ -103,11 +104,13 @@ class Redundancy:
         out = self._storage(NodeState.OUT)
         left = sum(any(n.node_id in r.members for n in out) for r in self._mover.lists())
         if left:
-            context.last_error = f"{left} groups wait: no other failure domain is in for them"
+            context.last_error = (
+                f"{left} groups are waiting: no other failure domain is available for them"
+            )
         return {"groups": moved, "bytes": context.done, "groups_left": left}
 
     async def drain(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Empty a node."""
+        """Move all data or metadata replicas off a node."""
         node = self._find(job.spec)
         while self._record(job.spec).resting == NodeState.IN:
             await self._await_nodes(job.spec, context)
@@ -124,18 +127,18 @@ class Redundancy:
         left = sum(node.node_id in r.members for r in self._mover.lists())
         if left:
             raise Unavailable(
-                f"{left} groups cannot leave {node.name}: no other domain fits now; start what is "
-                "down, or add storage nodes"
+                f"{left} groups cannot leave {node.name}, as no other failure domain is "
+                "available: start the nodes that are down, or add storage nodes"
             )
         return {"node": node.name, "groups": moved, "bytes": context.done}
 
     async def rebalance(self, _job: Job, context: JobContext) -> dict[str, Any]:
-        """Even the nodes out."""
+        """Distribute placement groups evenly across the storage nodes."""
         moved = await self._move_all(context, self._plans.even)
         return {"groups": moved, "bytes": context.done}
 
     async def tidy(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Drop what a node holds of groups it is no member of."""
+        """Drop a node's fragments of the placement groups that it no longer belongs to."""
         node = self._find(job.spec)
         lists = self._mover.lists()
         parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
@@ -144,29 +147,31 @@ class Redundancy:
             for n, r in enumerate(lists)
             if node.node_id not in r.members and node.node_id not in parties.get(n, ())
         ]
-        stays = 0
+        remaining = 0
         for start in range(0, len(foreign), BATCH_GROUPS):
             groups = foreign[start : start + BATCH_GROUPS]
             members = {g: lists[g].members for g in groups}
-            context.message = f"proving what {node.name} holds of {len(foreign)} groups"
-            stays += await self._fragments.evict(context, node.node_id, members)
-        if stays:
-            raise Unavailable(f"{stays} fragments on {node.name} are not proven elsewhere yet")
+            context.message = f"verifying fragments of {len(foreign)} groups on {node.name}"
+            remaining += await self._fragments.evict(context, node.node_id, members)
+        if remaining:
+            raise Unavailable(
+                f"{remaining} fragments on {node.name} are not verified elsewhere yet"
+            )
         await self._replica.propose(commands.Tidied(node_id=node.node_id))
         return {"node": node.name, "bytes": context.done}
 
-    # --- whether a drain may begin
+    # --- drain preconditions
 
     def check_drain(self, spec: dict[str, Any]) -> None:
-        """Raise Refused when the cluster would be below its profile without the node.
+        """Raise Refused if too few nodes would remain after the drain.
 
-        A node that went down a moment ago counts as in: the job waits for it.
+        A node that went down only recently counts as in, because the job waits for it.
         """
-        lately = {n.node_id for n in self._down() if self._silent_s(n) < DOWN_WAIT_S}
-        self._check_left(self._find(spec), lately)
+        recently_down = {n.node_id for n in self._down() if self._silent_s(n) < DOWN_WAIT_S}
+        self._check_left(self._find(spec), recently_down)
 
     async def _await_nodes(self, spec: dict[str, Any], context: JobContext) -> None:
-        """Return once a drain may begin. Raises Refused when what is down stays down."""
+        """Wait until a drain may begin. Raises Refused if required nodes stay down."""
         deadline = trio.current_time() + DOWN_WAIT_S
         while True:
             try:
@@ -176,11 +181,11 @@ class Redundancy:
                 left_s = deadline - trio.current_time()
                 if not down or left_s <= 0:
                     raise
-            context.message = f"waits {left_s:.0f} s more for nodes that are down: {down}"
+            context.message = f"waiting {left_s:.0f} s more for nodes that are down: {down}"
             await trio.sleep(WAIT_S)
 
     def _check_left(self, node: Node, counted: Collection[int]) -> None:
-        """Raise Refused when too few are in without `node`; those `counted` are taken for in."""
+        """Raise Refused if too few nodes are in without `node`; treat `counted` as in."""
         states = (NodeState.IN, NodeState.DRAINING)
         if node.state not in states and node.node_id not in counted:
             raise Refused(f"{node.name} is {node.state}{REPLACE}")
@@ -192,12 +197,13 @@ class Redundancy:
             and r.node.node_id != node.node_id
         ]
         down = [n.name for n in self._down() if n.role == node.role and n.node_id != node.node_id]
-        here = f"; down: {', '.join(down)}: start that, or " if down else ": "
+        advice = f"; down: {', '.join(down)}: start those nodes, or " if down else ": "
         if node.role == Role.META:
             if len(left) < REPLICAS:
                 raise Refused(
-                    f"without {node.name} {len(left)} metadata nodes are in, and {REPLICAS} are "
-                    f"needed to survive the loss of one{here}add a metadata node first"
+                    f"without {node.name}, {len(left)} metadata nodes are available, "
+                    f"and {REPLICAS} are needed to survive the loss of one{advice}add a "
+                    "metadata node first"
                 )
             return
         lists = self._mover.lists()
@@ -205,10 +211,12 @@ class Redundancy:
         domains = len({n.domain for n in left})
         if domains < needed:
             profile = self._replica.cluster().profile.total
-            who = "the profile needs" if needed <= profile else "groups of an earlier profile need"
+            requirement = (
+                "the profile needs" if needed <= profile else "groups of an earlier profile need"
+            )
             raise Refused(
-                f"without {node.name} {domains} failure domains are in, and {who} {needed}{here}"
-                "add storage nodes first (cfs admin node add)"
+                f"without {node.name}, {domains} failure domains are available, and "
+                f"{requirement} {needed}{advice}add storage nodes first (cfs admin node add)"
             )
 
     def _down(self) -> list[Node]:
@@ -232,16 +240,16 @@ class Redundancy:
     def _record(self, spec: dict[str, Any]) -> NodeRecord:
         wanted = spec.get("node")
         if wanted is None:
-            raise Malformed("a node is missing: its name or number")
+            raise Malformed("no node was specified: give its name or number")
         for record in self._replica.nodes():
             if wanted in (record.node.node_id, record.node.name):
                 return record
         raise NotFound(f"there is no node {wanted!r}; see cfs admin node list")
 
-    # --- carrying out
+    # --- execution
 
     async def _move_all(self, context: JobContext, plan: Callable[[], Moves]) -> int:
-        """Move by a plan, batch after batch, until it is empty; give how many groups moved."""
+        """Run a plan in batches until it is empty; return how many groups moved."""
         moved = 0
         moves: Moves = []
         basis: object = None
@@ -249,7 +257,7 @@ class Redundancy:
         while True:
             await self._mover.settle(context)
             busy = self._mover.open_moves()
-            if not moves or basis != self._plans.basis():  # another loss: others are endangered now
+            if not moves or basis != self._plans.basis():  # a new failure changes the priorities
                 basis, planned = self._plans.basis(), self._mover.lists()
                 # In a thread: it takes up to a second, and Raft shares this loop.
                 moves = await self._threads.run(plan)
@@ -285,15 +293,15 @@ class Redundancy:
             moved += arrived
 
     async def _refill(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Have a node that lost disks, or fragments, hold again all it should.
+        """Rebuild the fragments that a node has lost, individually or with entire disks.
 
-        The cursor names the next group, and the loss it is about: with a newer one all is new.
+        The cursor holds the next group and the time of the loss. A newer loss restarts the rebuild.
         """
         node = self._find(job.spec)
         groups = [n for n, r in enumerate(self._mover.lists()) if node.node_id in r.members]
-        lost_ms = self._shown(node).lost_ms
-        next_group, _, about = job.cursor.partition(b" ")
-        after = int(next_group) if about == b"%d" % lost_ms else 0
+        lost_ms = self._require_stats(node).lost_ms
+        next_group, _, cursor_loss = job.cursor.partition(b" ")
+        after = int(next_group) if cursor_loss == b"%d" % lost_ms else 0
         context.total = context.done + self._plans.bytes_a_group(0) * sum(
             g >= after for g in groups
         )
@@ -301,26 +309,26 @@ class Redundancy:
         left = [g for g in groups if g >= after]
         for start in range(0, len(left), BATCH_GROUPS):
             batch = left[start : start + BATCH_GROUPS]
-            context.message = f"{len(left) - start} groups of {node.name} to look at"
+            context.message = f"{len(left) - start} groups of {node.name} to check"
             failed |= await self._mover.complete(context, node.node_id, batch)
             if not failed:
                 context.advance(0, cursor=b"%d %d" % (batch[-1] + 1, lost_ms))
         require_whole(failed)
-        disks = self._shown(node).usable_disks
+        disks = self._require_stats(node).usable_disks
         await self._replica.propose(
             commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=lost_ms)
         )
         context.total = context.done
         return {"node": node.name, "bytes": context.done}
 
-    def _shown(self, node: Node) -> StoreStat:
-        shown = self._store_of(node.node_id)
-        if shown is None:
-            raise Unavailable(f"{node.name} is not heard of")
-        return shown
+    def _require_stats(self, node: Node) -> StoreStat:
+        stats = self._store_of(node.node_id)
+        if stats is None:
+            raise Unavailable(f"{node.name} has sent no recent heartbeat")
+        return stats
 
     async def _drain_meta(self, node: Node, context: JobContext) -> dict[str, Any]:
-        """Wait until the placer planned the replicas away and `members` moved them."""
+        """Wait until the placer and `members` have moved all replicas off a metadata node."""
         while True:
             self._require_draining(node)
             state = self._replica.state
@@ -338,7 +346,7 @@ class Redundancy:
     def _require_draining(self, node: Node) -> None:
         now = self._find({"node": node.node_id})
         if now.state == NodeState.IN:
-            raise Refused(f"{node.name} was set in again: nothing more is drained from it")
+            raise Refused(f"{node.name} was set in again: the drain has stopped")
 
 
 def _key_of(kind: str) -> Callable[[dict[str, Any]], str]:

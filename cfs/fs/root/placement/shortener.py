@@ -1,11 +1,11 @@
-"""Shortens placement groups that have more members than the profile needs: the job `shorten`.
+"""The `shorten` job, which removes surplus members from placement groups.
 
-They have after a change to a narrower profile, and then want more failure domains than there need
-be. A group is shortened once no segment in it has a fragment beyond the profile's last: `reencode`
-wrote those anew, and the collector frees them, which is waited for; it is told of them, or it would
-leave what a write that was given up has left alone for minutes. Where something refers to such a
-segment still, because it cannot be read, the members stay; the keeper tries again from time to
-time. How a member leaves is the mover's.
+After a change to a narrower profile, groups have more members, and need more failure domains, than
+necessary. A group is shortened once none of its segments has more fragments than the profile.
+`reencode` has rewritten those segments, and this job waits for the collector to free them. It
+reports them to the collector, which would otherwise ignore the remains of an abandoned write for
+minutes. If such a segment is still referenced because it is unreadable, the members stay, and the
+repair scheduler retries periodically. The `Mover` performs the removal.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ WAIT_S = 2.0
 
 
 class Shortener:
-    """See the module. `kind` is to be registered; `free` is the collector's."""
+    """Runs the `shorten` job. The caller registers `kind`; `free` is `Collector.free`."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Shortener:
         )
 
     async def run(self, _job: Job, context: JobContext) -> dict[str, Any]:
-        """Let the last members leave, one a group at a time, until none is too many."""
+        """Remove the last member of each over-long group until no surplus remains."""
         await self._mover.settle(context)
         needed: set[int] = set()
         """Groups that cannot be shortened for now."""
@@ -68,9 +68,9 @@ class Shortener:
             for batch in batched(long, GROUPS_AT_ONCE):
                 ready = await self._ready({g: long[g] for g in batch}, total, needed)
                 if ready:
-                    went = await self._mover.cut(context, ready)
-                    context.advance(went)
-                    left += went
+                    removed = await self._mover.cut(context, ready)
+                    context.advance(removed)
+                    left += removed
                     now = self._mover.lists()
                     needed |= {g for g in ready if len(now[g].members) >= len(long[g])}
             if not left:
@@ -80,15 +80,15 @@ class Shortener:
     async def _ready(
         self, groups: dict[int, tuple[int, ...]], total: int, needed: set[int]
     ) -> list[int]:
-        """Give those of some groups that have no segment of a wider form.
+        """Return the groups that have no segment wider than the profile.
 
-        Those where something refers to such a segment are added to `needed`.
+        Groups in which such a segment is still referenced are added to `needed`.
         """
         wide: dict[bytes, int] = {}
         for group, segments in (await self._fragments.listing(groups)).items():
             for segment, copies in segments.items():
-                form = copies.held[0][1]
-                if form.data > 1 and form.data + form.parity > total:
+                first = copies.held[0][1]
+                if first.data > 1 and first.data + first.parity > total:
                     wide[segment] = group
         garbage = await self._fragments.garbage(list(wide))
         self._free(garbage)

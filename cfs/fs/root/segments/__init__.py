@@ -1,12 +1,12 @@
-"""What segments hold.
+"""Maintenance of segments: garbage collection, compaction and rewriting.
 
-collector   frees segments that nothing refers to, round by round
-sweep       finds those
-survey      finds out what is live
-compactor   rewrites what is live of segments that are mostly dead
-relocator   writes chunks again elsewhere, switches what refers to them
-rechunker   writes what files show of their chunks again, where that is little
-rewriter    brings segments to the profile in force
-resealer    seals anew what older volume keys have sealed, and retires them
-relinker    finds again, after a restore, what has moved since the backup
+collector    frees unreferenced segments in rounds
+sweep        finds candidates for garbage collection
+survey       finds the live chunks of segments
+compactor    rewrites the live chunks of mostly dead segments
+relocator    copies chunks to new segments and switches their references
+rechunker    rewrites file ranges that use only a small part of their chunks
+rewriter     re-encodes segments with the current erasure profile
+reencryptor  re-encrypts data with a new volume key and retires the old keys
+relinker     locates, after a restore, the chunks that have moved since the backup
 """

@@ -1,25 +1,26 @@
-"""Frees segments that nothing refers to: garbage rounds, run by the root leader.
+"""The garbage collector: frees unreferenced segments in rounds, run by the root leader.
 
-A round's record in the root group is all that matters; a new leader goes on from it:
+A round's entire state is its record in the root group, from which a new leader resumes:
 
-    CONDEMNING   condemn in every shard; when all count zero live bytes, ask every shard, through
-                 its log, whether the round still stands; then record DELETING, else WITHDRAWING
-    WITHDRAWING  withdraw in every shard, close
-    DELETING     delete on every storage node that is in, until each answered; tell every shard that
-                 the segments are collected; close, or OWED when nodes are missing
-    OWED         delete on the missing nodes when they are back; close
+    CONDEMNING   condemn the segments in every shard; if all count zero live bytes, confirm through
+                 every shard's log that the round still stands; then record DELETING, else
+                 WITHDRAWING
+    WITHDRAWING  withdraw the condemnation in every shard, then close the round
+    DELETING     delete on every storage node that is in, until each has replied; notify every shard
+                 that the segments are collected; close, or record OWED if nodes are missing
+    OWED         delete on the missing nodes when they return, then close
 
-Before a round is opened the dedupe index stops offering its segments, and clients have `GRACE_S` to
-commit what they found there: without it they would find what is condemned a moment later, be
-refused, and upload again. Nothing depends on it, and while disks are nearly full nobody is kept
-waiting for room: passes follow each other, without that grace.
+Before a round opens, its segments are removed from the dedupe index, and clients get `GRACE_S` to
+commit references that they already found there. Otherwise they could find a segment just before it
+is condemned, be refused, and upload again. Safety does not depend on this. While disks are nearly
+full, passes run back to back without the grace period, so that writers do not wait for free space.
 
 Safety: nothing is deleted before DELETING is in the root log, nothing is withdrawn before
-WITHDRAWING is, and the root machine lets a round become only one of the two. Shards take rounds in
-order, so one round at a time is before OWED.
+WITHDRAWING is, and the root state machine lets a round enter only one of the two. Shards accept
+rounds in order, so only one round at a time is in a phase before OWED.
 
-After a restore the newest segments look like garbage: while their chunks are being found again
-(`cfs.fs.root.segments.relinker`) nothing is gathered, and what was being condemned is withdrawn.
+After a restore, the newest segments look like garbage. While their chunks are being relinked
+(`cfs.fs.root.segments.relinker`), no candidates are gathered and open condemnations are withdrawn.
 """
 
 from __future__ import annotations
@@ -50,25 +51,25 @@ _LOG = structlog.get_logger()
 _R = TypeVar("_R")
 
 SEGMENTS_PER_ROUND = 512
-"""Two gigabytes of segments; one entry of a shard then takes some ten milliseconds to apply."""
+"""Segments per round: 2 GB of data, and about 10 ms for a shard to apply one entry."""
 PERIOD_S = 10.0
 HURRY_S = 1.0
-"""Between passes while disks are nearly full."""
+"""Pause between passes while disks are nearly full."""
 MORE_S = 0.5
 """Pause after a pass that freed something: there may be more."""
 NAMED_MAX = 4096
 SWEEP_EVERY = 6
-"""Once all storage nodes were gone through they are left alone until every sixth pass."""
+"""After a complete sweep of the storage nodes, the next one starts every this many passes."""
 RETRY_S = 1.0
 GRACE_S = 5.0
-"""A chunk found in the index is committed within about that; see `dedupe.RECENT_S`, too."""
+"""Time in which a client normally commits a dedupe hit; see also `dedupe.RECENT_S`."""
 COMMAND_S = 15.0
 DELETE_S = 30.0
-HELD = "nothing is freed until the data of restored files is found again"
+HELD = "nothing is freed until the data of restored files has been located"
 
 
 class Collector:
-    """The garbage worker."""
+    """The garbage collection worker."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class Collector:
         nearly_full: Callable[[], bool] = lambda: False,
         held: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`held`: nothing may be taken for garbage now."""
+        """Create the collector. `held` returns True while collection must be suspended."""
         self._replica = replica
         self._view = view
         self._shards = shards
@@ -95,22 +96,22 @@ class Collector:
         self._held = held
         self._wake = trio.Event()
         self._freed = 0
-        self._named: dict[bytes, None] = {}
+        self._queued: dict[bytes, None] = {}
 
     def wake(self) -> None:
         """Begin the next pass now."""
         self._wake.set()
 
     def free(self, segments: Iterable[bytes]) -> None:
-        """Free these soon if nothing refers to them, however young they are.
+        """Queue segments for collection regardless of their age, if they are unreferenced.
 
-        Some are forgotten when there are many, all when a pass fails: who waits for them names them
-        again.
+        The queue is bounded, and a failed pass drops its entries, so a caller that waits for the
+        segments must queue them again.
         """
-        self._named.update(dict.fromkeys(islice(segments, NAMED_MAX - len(self._named))))
+        self._queued.update(dict.fromkeys(islice(segments, NAMED_MAX - len(self._queued))))
 
     async def run(self) -> None:
-        """Pass after pass until cancelled; what fails is tried anew from the round's record."""
+        """Run collection passes until cancelled; a failed round resumes from its record."""
         passes, sweep_at = 0, 0.0
         while True:
             woken = self._wake.is_set()
@@ -118,7 +119,7 @@ class Collector:
             pause_s = self._period_s
             try:
                 freed = self._freed
-                is_late = trio.current_time() >= sweep_at  # while all passes free something
+                is_late = trio.current_time() >= sweep_at  # in case every pass frees something
                 due = woken or is_late or passes % SWEEP_EVERY == 0 or self._sweep.midway
                 await self.collect(sweep=due)
                 if due:
@@ -133,10 +134,10 @@ class Collector:
                 _LOG.info("collect_failed", error=str(error))
                 pause_s = RETRY_S
             self._worker.state = "waiting" if self._held() else "idle"
-            await self._rest(pause_s)
+            await self._sleep(pause_s)
 
-    async def _rest(self, pause_s: float) -> None:
-        """Wait to be woken, `pause_s` at most, and no longer than `HURRY_S` at a time of need."""
+    async def _sleep(self, pause_s: float) -> None:
+        """Sleep until woken or for `pause_s`; for at most `HURRY_S` if disks are nearly full."""
         until = trio.current_time() + pause_s
         while not self._wake.is_set() and (left_s := until - trio.current_time()) > 0:
             with trio.move_on_after(min(left_s, HURRY_S)):
@@ -156,7 +157,7 @@ class Collector:
         self._worker.state = "gathering"
         candidates = await self._gather(SEGMENTS_PER_ROUND, sweep=sweep)
         if candidates:
-            # Another shard may refer to what one shard noted: most are sorted out by asking.
+            # Another shard may still refer to a candidate; this query filters out most of those.
             candidates = await self._sweep.unreferred(candidates)
         if candidates:
             await self._withhold(candidates)
@@ -167,23 +168,24 @@ class Collector:
                 number=number, phase=Phase.CONDEMNING, segments=tuple(candidates), pending=()
             )
             free = await self._drive(record)
-            # Fewer each time: what some shard refers to is left out of the next round.
+            # The list shrinks each time, because referenced segments are left out of the next
+            # round.
             candidates = free if len(free) < len(candidates) else []
 
     async def _gather(self, limit: int, *, sweep: bool) -> list[bytes]:
-        """Give about `limit` candidates: first what was named, then noted, then orphans."""
-        named = list(self._named)[:limit]
-        for segment in named:
-            del self._named[segment]
-        found = dict.fromkeys(named)
-        if len(found) < limit:
-            found.update(dict.fromkeys(await self._sweep.noted(limit - len(found))))
-        if sweep and len(found) < limit:
-            found.update(dict.fromkeys(await self._sweep.orphans(limit - len(found))))
-        return list(found)
+        """Return about `limit` candidates: queued segments, then the shards', then orphans."""
+        queued = list(self._queued)[:limit]
+        for segment in queued:
+            del self._queued[segment]
+        candidates = dict.fromkeys(queued)
+        if len(candidates) < limit:
+            candidates.update(dict.fromkeys(await self._sweep.noted(limit - len(candidates))))
+        if sweep and len(candidates) < limit:
+            candidates.update(dict.fromkeys(await self._sweep.orphans(limit - len(candidates))))
+        return list(candidates)
 
     async def _drive(self, record: RoundRecord) -> list[bytes]:
-        """Take a round as far as it goes; give what was free when it had to be withdrawn."""
+        """Advance a round as far as possible. If withdrawn, return its unreferenced segments."""
         number = record.number
         self._worker.progress = (
             f"round {number}: {len(record.segments)} segments, {self._freed} freed so far"
@@ -192,7 +194,7 @@ class Collector:
         phase = record.phase
         if phase == Phase.CONDEMNING:
             free = [] if self._held() else await self._condemn(record)
-            if free and len(free) == len(record.segments) and await self._stands(record):
+            if free and len(free) == len(record.segments) and await self._is_confirmed(record):
                 await self._advance(number, Phase.DELETING, self._storage_nodes())
                 phase, free = Phase.DELETING, []
             else:
@@ -200,11 +202,11 @@ class Collector:
                 phase = Phase.WITHDRAWING
         if phase == Phase.WITHDRAWING:
             self._worker.state = "withdrawing"
-            await self._everywhere(shard_commands.Withdraw(round=number), results.Done)
+            await self._on_all_shards(shard_commands.Withdraw(round=number), results.Done)
             await self._replica.propose(commands.CloseRound(number=number))
         elif phase == Phase.DELETING:
             await self._delete(number)
-            await self._tell_collected(record)
+            await self._notify_collected(record)
             await self._settle(number)
         else:
             await self._delete_owed(number)
@@ -213,7 +215,7 @@ class Collector:
     # --- phases
 
     async def _withhold(self, segments: list[bytes]) -> None:
-        """Have the dedupe index offer these no more, as far as nodes answer, and wait a little."""
+        """Remove segments from the dedupe index (best effort) and wait for the grace period."""
         self._worker.state = "withholding"
         await self._sweep.withhold(segments)
         if not self._nearly_full():
@@ -222,21 +224,21 @@ class Collector:
     async def _condemn(self, record: RoundRecord) -> list[bytes]:
         self._worker.state = "condemning"
         command = shard_commands.Condemn(round=record.number, segments=record.segments)
-        answers = await self._everywhere(command, results.Condemned)
+        answers = await self._on_all_shards(command, results.Condemned)
         return [
             segment
             for position, segment in enumerate(record.segments)
             if all(answer.live[position] == 0 for answer in answers)
         ]
 
-    async def _stands(self, record: RoundRecord) -> bool:
-        answers = await self._everywhere(
+    async def _is_confirmed(self, record: RoundRecord) -> bool:
+        answers = await self._on_all_shards(
             shard_commands.Standing(round=record.number), results.Stands
         )
         return all(answer.count == len(record.segments) for answer in answers)
 
     async def _delete(self, number: int) -> None:
-        """Delete on every node that is in; return when each of them answered."""
+        """Delete a round's segments on every node that is in, retrying until all have replied."""
         self._worker.state = "deleting"
         while True:
             record = self._record(number)
@@ -253,8 +255,8 @@ class Collector:
         record = self._record(number)
         due = [n for n in record.pending if self._reachable(n)]
         done = await self._delete_on(record, due) if due else []
-        # A node that the map does not know any more owes nothing, and one that is out may never
-        # come back: what it still has then is an orphan, found and deleted like any other.
+        # A node that has left the map owes nothing, and one that is out may never return. If it
+        # does, its leftover fragments are orphans, which are found and deleted like any others.
         done += [n for n in record.pending if self._is_gone(n)]
         if done:
             await self._replica.propose(commands.RoundDeleted(number=number, nodes=tuple(done)))
@@ -276,10 +278,10 @@ class Collector:
                 nursery.start_soon(delete, node)
         return done
 
-    async def _tell_collected(self, record: RoundRecord) -> None:
+    async def _notify_collected(self, record: RoundRecord) -> None:
         self._worker.state = "telling shards"
         command = shard_commands.Collected(round=record.number, segments=record.segments)
-        answers = await self._everywhere(command, results.Gone)
+        answers = await self._on_all_shards(command, results.Gone)
         lost = {segment for answer in answers for segment in answer.live}
         if lost:
             _LOG.error("segments_deleted_in_use", round=record.number, count=len(lost))
@@ -296,7 +298,7 @@ class Collector:
         elif record.phase != Phase.OWED:
             await self._advance(number, Phase.OWED)
 
-    # --- reaching out
+    # --- lookups and remote calls
 
     def _record(self, number: int) -> RoundRecord:
         for record in rounds.read_rounds(self._replica.state):
@@ -320,15 +322,15 @@ class Collector:
             commands.AdvanceRound(number=number, phase=phase, pending=pending)
         )
 
-    async def _everywhere(self, command: shard_commands.Command, kind: type[_R]) -> list[_R]:
-        """Have every shard apply a command. Raises the first failure, when all have ended."""
+    async def _on_all_shards(self, command: shard_commands.Command, kind: type[_R]) -> list[_R]:
+        """Apply a command on every shard. Raises the first failure after all have finished."""
         answers: list[_R] = []
 
-        async def ask(shard: int) -> None:
+        async def call_shard(shard: int) -> None:
             group = group_of(ShardId(shard))
             result = await self._shards.command(group, command, timeout_s=COMMAND_S)
             assert isinstance(result, kind)
             answers.append(result)
 
-        await run_all(ask, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(call_shard, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
         return answers

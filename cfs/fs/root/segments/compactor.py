@@ -1,18 +1,18 @@
-"""Compaction: the live chunks of segments that are mostly dead are written again, into new ones.
+"""Compaction: rewrites the live chunks of mostly dead segments into new segments.
 
-A segment is freed as a whole, so one page of a database that stays keeps megabytes that were
-overwritten. A worker of the root leader goes through what all shards refer to (`survey`) and notes
-the segments of which a third or more is dead. One that has not changed for `STILL_S` is compacted;
-one that is all but dead already after `BRIEF_S`. What is being overwritten dies by itself, and what
-is being written fills: neither is worth the work. `relocator` writes the live chunks again and
-switches the references, and the collector frees what is left. Files that show only a part of their
-chunks, once they are at rest, are left to `rechunker`.
+A segment is freed only as a whole, so one surviving database page can pin megabytes of overwritten
+data. This worker of the root leader scans the references of all shards (`survey`) and tracks the
+segments that are at least one third dead. A segment is compacted once it has been unchanged for
+`STILL_S`, or for `BRIEF_S` if it is nearly dead. Changing segments are not worth the work: one that
+is being overwritten dies anyway, and one that is being written fills up. `relocator` rewrites the
+live chunks and switches the references, and the collector frees the old segments. Idle files that
+use only part of their chunks are passed to `rechunker`.
 
-Bound: whatever is at rest takes one and a half times what is needed at most; two bytes are written
-for one that is freed, or fewer.
+Limits: idle data occupies at most 1.5 times the space that it needs, and at most two bytes are
+written for each byte freed.
 
-Nothing is remembered. A new leader looks again, and so does this one after whatever fails. A shard
-whose leader runs older software cannot answer: compaction waits for its upgrade.
+No state is persisted. A new leader scans again, as does this one after any failure. A shard whose
+leader runs older software cannot answer the query, so compaction waits for its upgrade.
 """
 
 from __future__ import annotations
@@ -44,59 +44,59 @@ from cfs.fs.root.workers import Worker
 _LOG = structlog.get_logger()
 
 PERIOD_S = 15.0
-"""Between two looks at everything; where no shard has changed none is begun."""
+"""Interval between full scans. A scan is skipped if no shard has changed."""
 ASKING_SHARE = 0.03
-"""Part of the time in which shards are asked: 100 million files take some minutes."""
+"""Fraction of time spent querying shards; 100 million files then take a few minutes."""
 STILL_S = 60.0
 BRIEF_S = 10.0
-ALL_BUT_DEAD = 8
-"""Segments of which less than the eighth part is needed cost next to nothing to compact."""
+NEARLY_DEAD_RATIO = 8
+"""A segment is nearly dead, and cheap to compact, if at most one in this many bytes is live."""
 BATCH_BYTES = 4 << 20
 BATCH_SEGMENTS = 256
-"""Live bytes and old segments of one batch: a full new segment, all of it in memory."""
+"""Batch limits in live bytes and old segments: one full new segment, held in memory."""
 THIN_BYTES = 1 << 20
-"""What files have to waste together before a client is started for them."""
+"""Minimum total wasted bytes for which a client is started to rechunk files."""
 THIN_FILES = 256
 SEGMENT_COST = 64 << 10
-"""Counted for each old segment beside its bytes: its references are switched one by one."""
+"""Bytes charged to the rate limit per old segment, for switching its references."""
 NOTED_MAX = 16_384
-"""Segments that wait, about 4 MiB; more are found at the next look."""
+"""Maximum tracked candidates (about 4 MiB); the next scan finds any others."""
 TRIES_MAX = 5
 RETRY_S = 5.0
 UPGRADE_S = 60.0
 HURRY_S = 2.0
-"""Pause between batches while disks are nearly full: the collector makes room for the next."""
+"""Pause between batches while disks are nearly full, to let the collector free space."""
 
 
 class Sweeping(Protocol):
-    """`cfs.fs.root.segments.sweep.Sweep`."""
+    """The part of `cfs.fs.root.segments.sweep.Sweep` that compaction needs."""
 
     async def withhold(self, segments: Iterable[bytes]) -> None:
-        """Have the dedupe index offer these no more."""
+        """Remove these segments from the dedupe index."""
         ...
 
 
 @dataclass(slots=True)
-class _Noted:
+class _Candidate:
     """A segment that is to be compacted unless it changes."""
 
     live: int
     cost: float
-    """Bytes on disks."""
+    """The segment's raw size on disk, including redundancy."""
     since: float
-    """When it was first seen so, or has last changed."""
+    """When the segment became a candidate or last changed."""
     dead: int = 0
-    all_but_dead: bool = False
+    nearly_dead: bool = False
     is_worth_it: bool = False
-    """Also without others: small segments take more room for what they hold."""
-    look: int = 0
-    """The last look that found it."""
+    """Whether compacting this segment alone frees space, despite a small segment's overhead."""
+    scan: int = 0
+    """The number of the last scan that found the segment."""
     tries: int = 0
 
 
 @dataclass(slots=True)
 class _Thin:
-    """A file that shows only a part of some chunks."""
+    """A file that uses only part of some of its chunks."""
 
     wasted: int
     since: float
@@ -104,7 +104,7 @@ class _Thin:
 
 
 class Compactor:
-    """See the module."""
+    """The worker that finds and compacts mostly dead segments."""
 
     def __init__(
         self,
@@ -120,9 +120,10 @@ class Compactor:
         nearly_full: Callable[[], bool],
         held: Callable[[], bool],
     ) -> None:
-        """`busy`: clients wait for disks; `held`: a job changes where chunks are.
+        """Create the compactor.
 
-        `free` is the collector's.
+        `busy` returns whether clients are waiting for disks, and `held` whether a job is relocating
+        chunks. `free` is `Collector.free`.
         """
         self._replica = replica
         self._shards = shards
@@ -134,27 +135,27 @@ class Compactor:
         self._nearly_full = nearly_full
         self._held = held
         self._busy = busy
-        self._noted: dict[bytes, _Noted] = {}
+        self._candidates: dict[bytes, _Candidate] = {}
         self._thin: dict[int, _Thin] = {}
         self._thin_seen: dict[int, int] = {}
-        """Of the look under way: wasted bytes by inode."""
+        """Wasted bytes by inode, as found by the scan in progress."""
         self._survey: Survey | None = None
         self._changes: dict[int, int] = {}
-        self._looks = 0
-        self._look_at = 0.0
+        self._scans = 0
+        self._next_scan_at = 0.0
         self._freed = 0
 
     async def run(self) -> None:
-        """Look and compact until cancelled."""
-        self._noted.clear()
+        """Scan for and compact segments until cancelled."""
+        self._candidates.clear()
         self._thin.clear()
         self._changes = {}
-        self._survey, self._look_at = None, trio.current_time()
+        self._survey, self._next_scan_at = None, trio.current_time()
         pace = Pace(self._rate, self._busy)
         await self._relocator.ready()
         while True:
             try:
-                pause_s = await self._turn(pace)
+                pause_s = await self._step(pace)
                 self._worker.last_error = ""
             except Malformed:
                 self._worker.last_error = (
@@ -165,25 +166,27 @@ class Compactor:
                 self._worker.last_error = str(error)
                 _LOG.info("compaction_again", error=str(error))
                 pause_s = RETRY_S
-            except Exception as error:  # noqa: BLE001 - nobody waits for room so badly
+            except Exception as error:  # noqa: BLE001 - compaction must not crash the node
                 self._worker.last_error = f"internal error: {error!r}"
                 _LOG.exception("compaction_broken")
                 pause_s = UPGRADE_S
-            self._tell()
+            self._report()
             await trio.sleep(pause_s)
 
     def _rate(self) -> int:
         settings = read_settings(self._replica.state)
         return settings.move_rate if self._nearly_full() else settings.quiet_rate
 
-    def _tell(self) -> None:
-        waiting = [noted.dead for noted in self._noted.values() if noted.is_worth_it]
+    def _report(self) -> None:
+        waiting = [
+            candidate.dead for candidate in self._candidates.values() if candidate.is_worth_it
+        ]
         wasted = sum(thin.wasted for thin in self._thin.values())
         waits = []
         if waiting:
             waits.append(f"{amount(sum(waiting))} of dead bytes in {len(waiting)} segments")
         if wasted >= THIN_BYTES:
-            waits.append(f"{amount(wasted)} that {len(self._thin)} files do not show any more")
+            waits.append(f"{amount(wasted)} that {len(self._thin)} files no longer use")
         self._worker.state = "waiting" if waits else "idle"
         self._worker.progress = f"{amount(self._freed)} freed so far"
         if waits:
@@ -192,9 +195,9 @@ class Compactor:
                 + self._worker.progress
             )
 
-    async def _turn(self, pace: Pace) -> float:
-        """Take one step of the look, and one batch; give how long to rest."""
-        pause_s = await self._look()
+    async def _step(self, pace: Pace) -> float:
+        """Run one scan step and one batch; return how long to sleep."""
+        pause_s = await self._scan_step()
         if self._held():
             return max(pause_s, RETRY_S)
         if files := self._thin_due():
@@ -205,109 +208,111 @@ class Compactor:
             return HURRY_S if self._nearly_full() else 0.0
         return pause_s
 
-    # --- looking
+    # --- scanning
 
-    async def _look(self) -> float:
+    async def _scan_step(self) -> float:
         began = trio.current_time()
         if self._survey is None:
-            if began < self._look_at:
-                return min(1.0, self._look_at - began)
+            if began < self._next_scan_at:
+                return min(1.0, self._next_scan_at - began)
             survey = Survey(self._shards, self._replica.cluster().shard_count)
             if self._changes and await survey.same(self._changes):
-                self._look_at = trio.current_time() + PERIOD_S
+                self._next_scan_at = trio.current_time() + PERIOD_S
                 return 1.0
             self._survey = survey
-            self._looks += 1
+            self._scans += 1
             self._thin_seen = {}
-        found, thin = await self._survey.step()
-        for seen in found:
-            self._note(seen)
+        usages, thin = await self._survey.step()
+        for usage in usages:
+            self._track(usage)
         for file in thin:
             if file.ino in self._thin_seen or len(self._thin_seen) < NOTED_MAX:
                 self._thin_seen[file.ino] = self._thin_seen.get(file.ino, 0) + file.wasted
         if self._survey.ended:
-            self._note_thin()
+            self._track_thin()
             self._changes, self._survey = self._survey.changes, None
-            self._noted = {s: n for s, n in self._noted.items() if n.look == self._looks}
-            self._look_at = trio.current_time() + PERIOD_S
+            self._candidates = {s: n for s, n in self._candidates.items() if n.scan == self._scans}
+            self._next_scan_at = trio.current_time() + PERIOD_S
         return min((trio.current_time() - began) / ASKING_SHARE, PERIOD_S)
 
-    def _note(self, seen: Found) -> None:
-        """Note a segment, or how it has changed, if compacting it is worth while."""
-        name, now = seen.segment.segment_id, trio.current_time()
-        cost = _on_disks(seen.segment.length, seen.segment.profile)
-        form = self._form()
-        is_needed = seen.full or 3 * _on_disks(seen.needed, form) > 2 * cost
-        if is_needed or not _is_gain(_on_disks(seen.live, form), cost):
-            self._noted.pop(name, None)
+    def _track(self, usage: Found) -> None:
+        """Add or update a segment as a candidate if compacting it is worthwhile."""
+        name, now = usage.segment.segment_id, trio.current_time()
+        cost = _raw_bytes(usage.segment.length, usage.segment.profile)
+        profile = self._write_profile()
+        is_needed = usage.full or 3 * _raw_bytes(usage.needed, profile) > 2 * cost
+        if is_needed or not _is_gain(_raw_bytes(usage.live, profile), cost):
+            self._candidates.pop(name, None)
             return
-        noted = self._noted.get(name)
-        if noted is None:
-            if len(self._noted) >= NOTED_MAX:
+        candidate = self._candidates.get(name)
+        if candidate is None:
+            if len(self._candidates) >= NOTED_MAX:
                 return
-            noted = self._noted[name] = _Noted(live=seen.live, cost=cost, since=now)
-        noted.is_worth_it = self._frees(seen.live, cost)
-        noted.all_but_dead = ALL_BUT_DEAD * seen.live <= seen.segment.length
-        if seen.live > noted.live or (seen.live < noted.live and not noted.all_but_dead):
-            noted.since = now
-        noted.live, noted.look = seen.live, self._looks
-        noted.dead = max(0, seen.segment.length - seen.live)
+            candidate = self._candidates[name] = _Candidate(live=usage.live, cost=cost, since=now)
+        candidate.is_worth_it = self._frees(usage.live, cost)
+        candidate.nearly_dead = NEARLY_DEAD_RATIO * usage.live <= usage.segment.length
+        if usage.live > candidate.live or (
+            usage.live < candidate.live and not candidate.nearly_dead
+        ):
+            candidate.since = now
+        candidate.live, candidate.scan = usage.live, self._scans
+        candidate.dead = max(0, usage.segment.length - usage.live)
 
-    def _note_thin(self) -> None:
-        """Take over which files waste room, and since when it is the same."""
+    def _track_thin(self) -> None:
+        """Record which files waste space, and since when each has been unchanged."""
         now, before = trio.current_time(), self._thin
         self._thin = {}
         for ino, wasted in self._thin_seen.items():
-            known = before.get(ino)
-            if known is None or wasted < known.wasted:
-                known = _Thin(wasted, now)
-            elif wasted > known.wasted:
-                known = _Thin(wasted, now, known.tries)  # it is in use
-            self._thin[ino] = known
+            thin = before.get(ino)
+            if thin is None or wasted < thin.wasted:
+                thin = _Thin(wasted, now)
+            elif wasted > thin.wasted:
+                thin = _Thin(wasted, now, thin.tries)  # it is in use
+            self._thin[ino] = thin
 
-    def _form(self) -> Profile:
-        """Give the form in which chunks are written now."""
+    def _write_profile(self) -> Profile:
+        """Return the erasure profile with which new segments are currently written."""
         profile = self._replica.cluster().profile
         return Profile(1, profile.parity) if self._replica.degraded() else profile
 
     # --- compacting
 
-    def _wait_s(self, noted: _Noted) -> float:
-        brief = noted.all_but_dead or self._nearly_full()
-        return _patience(BRIEF_S if brief else STILL_S, noted.tries)
+    def _wait_s(self, candidate: _Candidate) -> float:
+        brief = candidate.nearly_dead or self._nearly_full()
+        return _backoff_s(BRIEF_S if brief else STILL_S, candidate.tries)
 
     def _due(self) -> list[bytes]:
-        """Choose the next batch, those first that free most for what is written."""
+        """Choose the next batch, preferring segments that free the most per byte written."""
         now = trio.current_time()
         due = [
-            (noted.live / noted.cost, name)
-            for name, noted in self._noted.items()
-            if now - noted.since >= self._wait_s(noted)
+            (candidate.live / candidate.cost, name)
+            for name, candidate in self._candidates.items()
+            if now - candidate.since >= self._wait_s(candidate)
         ]
         batch: list[bytes] = []
         live, cost = 0, 0.0
         for _, name in nsmallest(BATCH_SEGMENTS, due):
-            noted = self._noted[name]
-            if batch and live + noted.live > BATCH_BYTES:
+            candidate = self._candidates[name]
+            if batch and live + candidate.live > BATCH_BYTES:
                 break
             batch.append(name)
-            live, cost = live + noted.live, cost + noted.cost
+            live, cost = live + candidate.live, cost + candidate.cost
         return batch if self._frees(live, cost) else []
 
     def _frees(self, live: int, cost: float) -> bool:
-        """Tell whether so many live bytes, written alone, take less room than they do now."""
-        form = self._form()
+        """Return whether rewriting `live` bytes on their own takes less space than `cost`."""
+        profile = self._write_profile()
         if live <= REPLICATE_BYTES_MAX:
-            form = Profile(1, form.parity)
-        return _is_gain(_on_disks(built_length(0, live), form), cost)
+            profile = Profile(1, profile.parity)
+        return _is_gain(_raw_bytes(built_length(0, live), profile), cost)
 
     def _thin_due(self) -> list[int]:
-        """Choose files that waste much together and have not changed for a while."""
+        """Choose idle files that together waste enough space to be worth rechunking."""
         now = trio.current_time()
         due = [
             (-thin.wasted, ino)
             for ino, thin in self._thin.items()
-            if now - thin.since >= _patience(STILL_S, thin.tries)
+            if now - thin.since >= _backoff_s(STILL_S, thin.tries)
         ]
         chosen = nsmallest(THIN_FILES, due)
         wasted = -sum(least for least, _ in chosen)
@@ -318,69 +323,69 @@ class Compactor:
     async def _rechunk(self, files: Collection[int], pace: Pace) -> None:
         assert self._rechunker is not None
         self._worker.state = "writing parts of chunks again"
-        for ino in files:  # once: what others go on with is worth less each time
+        for ino in files:  # back off: rechunking a file that keeps changing gains less each time
             thin = self._thin[ino]
             thin.since, thin.tries = trio.current_time(), min(TRIES_MAX, thin.tries + 1)
         written = await self._rechunker.rewrite(files, pace)
         _LOG.info("rechunked", files=len(files), bytes=written)
 
     async def _compact(self, batch: Collection[bytes], pace: Pace) -> None:
-        """Write what is live of some segments again, unless they have changed meanwhile."""
+        """Rewrite the live chunks of some segments, skipping those that changed meanwhile."""
         self._worker.state = "compacting"
         await self._sweep.withhold(batch)
-        found = await Survey(self._shards, self._replica.cluster().shard_count).look_at(batch)
+        usages = await Survey(self._shards, self._replica.cluster().shard_count).look_at(batch)
         chosen: dict[bytes, Found] = {}
         for name in batch:
-            since = self._noted[name].since
-            if name not in found:
-                del self._noted[name]  # it died: the collector's
+            since = self._candidates[name].since
+            if name not in usages:
+                del self._candidates[name]  # now unreferenced: left to the collector
             else:
-                self._note(found[name])
-                if name in self._noted and self._noted[name].since == since:
-                    chosen[name] = found[name]
-        await pace.spend(sum(2 * seen.live + SEGMENT_COST for seen in chosen.values()))
+                self._track(usages[name])
+                if name in self._candidates and self._candidates[name].since == since:
+                    chosen[name] = usages[name]
+        await pace.spend(sum(2 * usage.live + SEGMENT_COST for usage in chosen.values()))
         chunks = await self._read(chosen)
         if not chunks:
             return
-        refs = await self._relocator.store(chunks, lambda ref: ref.segment not in self._noted)
-        # they come in a form that takes more room than foreseen while some disks are full
-        taken = sum(_on_disks(ref.stored, Profile(ref.data, ref.parity)) for ref in refs)
-        if _is_gain(taken, sum(self._noted[name].cost for name in chunks)):
+        refs = await self._relocator.store(chunks, lambda ref: ref.segment not in self._candidates)
+        # While some disks are full, chunks may be stored with a profile that takes more space.
+        taken = sum(_raw_bytes(ref.stored, Profile(ref.data, ref.parity)) for ref in refs)
+        if _is_gain(taken, sum(self._candidates[name].cost for name in chunks)):
             await self._relocator.switch(chunks, refs, lambda segment: chosen[segment].shards)
             self._free(chunks)
-            self._freed += sum(self._noted[name].dead for name in chunks)
+            self._freed += sum(self._candidates[name].dead for name in chunks)
             _LOG.info("compacted", segments=len(chunks), chunks=sum(map(len, chunks.values())))
         else:
             self._free({ref.segment for ref in refs})
         for name in chunks:
-            self._again(name)
+            self._back_off(name)
 
-    def _again(self, name: bytes) -> None:
-        """Leave a segment alone for longer each time: who came late refers to it, or it is lost."""
-        noted = self._noted[name]
-        noted.tries = min(TRIES_MAX, noted.tries + 1)
-        noted.since = trio.current_time()
+    def _back_off(self, name: bytes) -> None:
+        """Back off from a segment, which may have gained a late reference or be unreadable."""
+        candidate = self._candidates[name]
+        candidate.tries = min(TRIES_MAX, candidate.tries + 1)
+        candidate.since = trio.current_time()
 
     async def _read(self, chosen: dict[bytes, Found]) -> dict[bytes, list[Sealed]]:
         chunks: dict[bytes, list[Sealed]] = {}
-        for name, seen in chosen.items():
+        for name, usage in chosen.items():
             try:
-                chunks[name] = await self._relocator.read(seen.segment, seen.chunks)
+                chunks[name] = await self._relocator.read(usage.segment, usage.chunks)
             except (Corrupt, NotFound, Newer) as error:
-                self._again(name)  # it went meanwhile, or is a finding of scrub
+                self._back_off(name)  # it was deleted meanwhile, or scrub will report it
                 _LOG.info("not_compacted", segment=name.hex(), error=str(error))
         return chunks
 
 
-def _patience(wait_s: float, tries: int) -> float:
-    """Say how long something must have been the same: longer where it was tried in vain."""
+def _backoff_s(wait_s: float, tries: int) -> float:
+    """Return how long a candidate must stay unchanged, growing with each failed attempt."""
     return max(1.0, wait_s) * float(4**tries) if tries else wait_s
 
 
 def _is_gain(after: float, before: float) -> bool:
-    """Tell whether an eighth or more is freed: so nothing is written again and again."""
+    """Return whether at least an eighth is freed, which prevents endless rewriting."""
     return 8 * after <= 7 * before
 
 
-def _on_disks(length: int, form: Profile) -> float:
-    return length * form.total / form.data
+def _raw_bytes(length: int, profile: Profile) -> float:
+    return length * profile.total / profile.data

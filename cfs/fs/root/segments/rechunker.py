@@ -1,11 +1,11 @@
-"""Writes what files show of their chunks again, where that is only a part.
+"""Rewrites file ranges that use only part of their chunks, so that the rest can be freed.
 
-A chunk is sealed as a whole: of one that was overwritten in places, or cut, every byte stays stored
-while a file shows any. Only a client has the keys to make other chunks of it. So the root leader
-works as one here, with the leases of any mount: under the WRITE lease it reads such ranges and
-writes the same bytes there, with the times they had. Nobody can tell, but for the room.
+A chunk is encrypted as a unit. If it was partly overwritten or truncated, all of it stays stored
+while a file uses any of its bytes. Splitting it takes a client's keys, so the root leader acts as a
+client here, with the same leases as any mount. Under the WRITE lease it reads such ranges and
+writes the same bytes back, preserving the timestamps. Only the space usage changes visibly.
 
-What snapshots show is left alone: they would keep the old chunk beside the new one.
+Chunks that snapshots use are skipped, because the old chunk would be kept beside the new one.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ _LOG = structlog.get_logger()
 WINDOW_BYTES = 16 << 20
 PIECE_BYTES = 4 << 20
 FILE_BYTES = 256 << 20
-"""Written of one file at a time; others have their turn then."""
+"""Maximum bytes rewritten in one file before moving on to the next file."""
 JOINED_BYTES = 64 << 10
-"""What lies between two such parts is written along if it is no longer than that."""
+"""Two ranges are rewritten as one if the gap between them is at most this long."""
 ASK_S = 10.0
 TRIES = 3
-"""Times the lease may go before the bytes are written."""
+"""Attempts to rewrite a range when the lease is recalled between read and write."""
 
 
 class Rechunker:
-    """See the module."""
+    """Rewrites the partly used chunks of files through an internal client."""
 
     def __init__(
         self,
@@ -49,21 +49,21 @@ class Rechunker:
         shards: Shards,
         look_at: Callable[[Iterable[bytes]], Awaitable[dict[bytes, Found]]],
     ) -> None:
-        """`client` gives a client for a while; `look_at` says what is live of some segments."""
+        """`client` opens an internal client; `look_at` returns the live chunks of segments."""
         self._client = client
         self._shards = shards
         self._look_at = look_at
 
     async def rewrite(self, inos: Iterable[int], pace: Pace) -> int:
-        """Go through some files; give the bytes written. What one file raises stops only it."""
+        """Rechunk files and return the bytes written. An FsError skips only its own file."""
         written = 0
         async with self._client() as files:
             if files.beside_exclusive:
-                return 0  # whoever has it alone is asked for no lease
+                return 0  # an exclusive mount gets no lease recalls
             for ino in inos:
                 try:
                     written += await self._file(files, ino, pace)
-                except FsError as error:  # it went meanwhile
+                except FsError as error:  # the file was deleted meanwhile
                     _LOG.info("not_rechunked", ino=ino, error=str(error))
         return written
 
@@ -77,7 +77,7 @@ class Rechunker:
                     for piece in range(start, min(stop, size), PIECE_BYTES):
                         length = min(stop, size, piece + PIECE_BYTES) - piece
                         await pace.spend(2 * length)
-                        if not await self._again(files, handle, piece, length):
+                        if not await self._rewrite_range(files, handle, piece, length):
                             return written  # it is in use after all
                         written += length
                 at = end
@@ -93,19 +93,19 @@ class Rechunker:
         return reply.extents, reply.end, reply.attr.size
 
     async def _thin(self, extents: Iterable[Extent]) -> set[tuple[bytes, int]]:
-        """Give the chunks, as segment and place, of which little is shown anywhere."""
+        """Return the mostly unused chunks of these extents, as (segment, offset) pairs."""
         segments = {e.segment for e in extents if e.kind is ExtentKind.CHUNK and e.length < e.raw}
-        found = await self._look_at(segments) if segments else {}
+        usages = await self._look_at(segments) if segments else {}
         return {
             (name, at)
-            for name, seen in found.items()
-            for at, stored in seen.chunks.items()
-            if not seen.full and is_thin(seen.needs[at], stored)
+            for name, usage in usages.items()
+            for at, stored in usage.chunks.items()
+            if not usage.full and is_thin(usage.needs[at], stored)
         }
 
     @staticmethod
-    async def _again(files: Files, handle: int, offset: int, length: int) -> bool:
-        """Write the bytes of a range over themselves; False: others want the lease all the time."""
+    async def _rewrite_range(files: Files, handle: int, offset: int, length: int) -> bool:
+        """Rewrite a range with its own bytes. Return False if the lease is too contended."""
         client, file = files.client, files.handle(handle).file
         for _ in range(TRIES):
             await client.ownership.acquire(file, client.deadline())
@@ -114,7 +114,7 @@ class Rechunker:
             data = await files.read(handle, offset, length)
             if not file.inode.writable or file.inode.epoch != lease:
                 continue
-            # nothing waits from here on: the lease they were read under is the one written under
+            # No await until the write, so the data is read and written under the same lease.
             if file.changes != changes or file.unclean:
                 continue
             client.writeback.wrote(file, file.write(offset, data, attr.ctime_ns))
@@ -125,18 +125,18 @@ class Rechunker:
 
 
 def ranges(extents: Iterable[Extent], thin: set[tuple[bytes, int]]) -> list[tuple[int, int]]:
-    """Give what to write again: the extents of thin chunks, and what little lies between them."""
-    found: list[tuple[int, int]] = []
+    """Return the ranges to rewrite: extents of mostly unused chunks, and short gaps between."""
+    result: list[tuple[int, int]] = []
     reached = -1
     for extent in extents:
         if extent.kind is ExtentKind.HOLE:
-            reached = -1  # a hole stays one
+            reached = -1  # holes are preserved
             continue
         stop = extent.offset + extent.length
         if extent.kind is ExtentKind.CHUNK and (extent.segment, extent.at) in thin:
             if reached >= 0 and extent.offset - reached <= JOINED_BYTES:
-                found[-1] = found[-1][0], stop
+                result[-1] = result[-1][0], stop
             else:
-                found.append((extent.offset, stop))
+                result.append((extent.offset, stop))
             reached = stop
-    return found
+    return result

@@ -1,26 +1,25 @@
-"""Finds the chunks of a restored backup again where they are now: the job `relink`.
+"""The `relink` job, which locates the chunks of a restored backup in their current segments.
 
-A backup names chunks by their segments, and those are written again while the cluster lives: by
-compaction, or for another erasure profile. What never changed is there still after a restore, in
-segments that the backup does not know; and those would be taken for garbage. So the restored root
-group begins with this job (`begin`), and until it is over the collector frees nothing and the
-compactor rests.
+A backup refers to chunks by segment, but compaction and profile changes keep rewriting segments.
+After a restore, unchanged data therefore still exists in segments that the backup does not know,
+which would be mistaken for garbage. So a restored root group starts with this job (`begin`), and
+garbage collection and compaction are suspended until it finishes.
 
-The job goes through the segments that shards refer to, in order. Where too little of one is left on
-the storage nodes, its chunks are looked for by their ids: first where the dedupe index says they
-are, then in the tables of all segments. The references are switched in the logs of the shards.
-What is in no table is missing for good: a finding.
+The job walks the referenced segments in order. If too few fragments of one remain, it searches for
+the chunks by id: first through the dedupe index, then in the tables of all segments. The references
+are switched through the shards' logs. A chunk that is in no table is permanently lost and becomes a
+finding.
 
-A hint of the index counts only if the segment's own table agrees and enough fragments are there. A
-node that was away when a segment was deleted offers it still, and the restored shards do not know
-that it is gone; so what the index says of such segments is dropped beside that search.
+A dedupe entry is trusted only if the segment's own table agrees and enough fragments exist. A node
+that was offline when a segment was deleted still lists it, and the restored shards do not know of
+the deletion. So the index entries of such segments are dropped in parallel with the search.
 
-Nothing is called missing, and the job does not end, while a storage node is away that was not given
-up. What the others have is found without it.
+While a storage node is down but not yet out, no chunk is declared lost and the job does not finish.
+Chunks on the other nodes are still found.
 
-`CHUNKS_MAX` chunks that the index does not know are looked for in one pass over the tables, so
-memory is bounded: some 60 MiB. The cursor is the last segment that is done with; whatever was
-switched after it is no longer looked for when it is done again.
+One pass over the tables searches for `CHUNKS_MAX` chunks that the index lacks, which limits memory
+to about 60 MiB. The cursor is the last finished segment. After a restart, references beyond it that
+were already switched are not searched for again.
 """
 
 from __future__ import annotations
@@ -63,30 +62,30 @@ _T = TypeVar("_T")
 
 KIND = RELINK
 CHUNKS_MAX = 131_072
-"""Looked for in one pass over all tables: 16 GiB of files."""
+"""Chunks searched for in one pass over all segment tables: 16 GiB of file data."""
 REFERRED_PAGE = 64
-"""Segments that one shard tells of at once."""
+"""Number of referenced segments that a shard lists per query."""
 FRAGMENTS_PAGE = 500
 ONE = 4
-"""Fragments listed to learn about one segment: a node rarely has two of it."""
+"""Page size for listing one segment; a node rarely holds even two of its fragments."""
 ENTRIES_PAGE = 200
 """Segments whose dedupe entries a node lists at once: some 6,000 entries."""
 TABLES_AT_ONCE = 16
 SWITCHES_AT_ONCE = 4
 ASK_S = 10.0
 RETURN_S = 10.0
-"""Nodes that were out when the backup was made have so long to say that they are there."""
+"""Time allowed for nodes that were out at backup time to send a heartbeat."""
 TRIES = 4
 TOLD_MS = 24 * 3_600_000
-"""How long the status tells of what is missing for good."""
+"""How long the status reports permanently lost data."""
 _LAST_INDEX = 65535
 
 
 def begin(state: Writer, now_ms: int) -> None:
-    """Have a restored root group begin with this job, and ask again about all that was garbage.
+    """Add the relink job to a restored root group, and restart its open garbage rounds.
 
-    Shards may be some milliseconds older than the root group: what a round had found out may not
-    be so in them.
+    The shards' backups may be some milliseconds older than the root group's, so a round's
+    conclusions may not hold for them.
     """
     for record in rounds.read_rounds(state):
         again = msgspec.structs.replace(record, phase=Phase.CONDEMNING, pending=())
@@ -105,34 +104,34 @@ def begin(state: Writer, now_ms: int) -> None:
 
 
 def told(
-    known: Iterable[JobRecord], now_ms: int
+    job_records: Iterable[JobRecord], now_ms: int
 ) -> tuple[tuple[Problem, ...], tuple[Problem, ...]]:
-    """Say what is amiss until the job is over, and what is worth knowing after that."""
+    """Return the status's troubles (an unfinished relink) and notes (data found to be lost)."""
     troubles, notes = [], []
-    for job in known:
+    for job in job_records:
         if job.kind != KIND:
             continue
         if not jobs.is_over(job):
             troubles.append(Problem(kinds.RESTORE_UNFINISHED, _unfinished(job)))
         elif job.result.get("missing") and now_ms - job.updated_ms < TOLD_MS:
-            said = (
-                f"{job.result['missing']} segments that restored metadata refers to are missing "
-                "for good: cfs admin scrub --deep names the files"
+            message = (
+                f"{job.result['missing']} segments that restored metadata refers to are "
+                "permanently lost: list the affected files with cfs admin scrub --deep"
             )
-            notes.append(Problem(kinds.RESTORE_LOSSES, said))
+            notes.append(Problem(kinds.RESTORE_LOSSES, message))
     return tuple(troubles), tuple(notes)
 
 
 def _unfinished(job: JobRecord) -> str:
-    said = (
-        "the metadata was restored: some files cannot be read, and no space is freed, until job "
-        f"{job.number} ({KIND}) has found their data again"
+    message = (
+        "the metadata was restored: some files cannot be read, and no space is freed, "
+        f"until job {job.number} ({KIND}) has located their data"
     )
-    why = f" ({job.last_error})" if job.last_error else ""
+    reason = f" ({job.last_error})" if job.last_error else ""
     if job.state == JobState.RUNNING:
-        return said + why
+        return message + reason
     state = "failed" if job.state == JobState.FAILED else "is paused"
-    return f"{said}; it {state}{why}: cfs admin job resume {job.number}"
+    return f"{message}; it {state}{reason}: cfs admin job resume {job.number}"
 
 
 @dataclass(slots=True)
@@ -140,16 +139,16 @@ class _Referred:
     """A segment that shards refer to."""
 
     data: int = 1
-    """Fragments that are enough."""
+    """Number of fragments needed to read the segment."""
     shards: set[int] = field(default_factory=set)
     chunks: dict[bytes, None] = field(default_factory=dict)
-    """Ids of those that are referred to, and not found yet."""
+    """Ids of the referenced chunks that have not been located yet."""
     held: set[int] = field(default_factory=set)
     """Indexes of the fragments that storage nodes have."""
 
     @property
     def is_whole(self) -> bool:
-        """Tell whether all of it can be read."""
+        """Whether enough fragments exist to read the whole segment."""
         return len(self.held) >= self.data
 
 
@@ -157,7 +156,7 @@ _Missing = dict[bytes, _Referred]
 
 
 class Relinker:
-    """See the module. `kind` is to be registered."""
+    """Runs the `relink` job on the root leader; the caller registers `kind`."""
 
     def __init__(
         self,
@@ -185,29 +184,33 @@ class Relinker:
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Find again whatever is not where shards say it is."""
+        """Locate and relink every chunk that is no longer in its recorded segment."""
         if any(r.phase != Phase.OWED for r in rounds.read_rounds(self._replica.state)):
-            raise Unavailable("segments are still condemned: the collector withdraws that first")
+            raise Unavailable(
+                "segments are still condemned: waiting for the collector to withdraw them"
+            )
         if not job.cursor and any(n.state == NodeState.OUT for n in self._storage_nodes()):
             await trio.sleep(RETURN_S)
         async with open_tasks() as tasks:
             tasks.start_soon(self._clean_index, context)
-            await self._find_again(context, job.cursor)
+            await self._relink_all(context, job.cursor)
         return {"found_again": context.done, "missing": context.findings}
 
-    async def _find_again(self, context: JobContext, after: bytes) -> None:
+    async def _relink_all(self, context: JobContext, after: bytes) -> None:
         ended = False
         left: _Missing = {}
         while not ended:
-            context.message = "looking for segments that are gone"
-            missing, after, ended = await self._look(after)
-            left.update(await self._relink(context, missing, await self._hinted(context, missing)))
+            context.message = "looking for missing segments"
+            missing, after, ended = await self._scan_page(after)
+            left.update(
+                await self._relink(context, missing, await self._locate_by_index(context, missing))
+            )
             if left and (ended or sum(len(m.chunks) for m in left.values()) >= CHUNKS_MAX):
                 await self._wait_for_all(context)
                 context.message = "looking for chunks in all segments"
-                left = await self._relink(context, left, await self._searched(context, left))
-                if left and self._away():
-                    raise Unavailable(self._awaited())
+                left = await self._relink(context, left, await self._locate_by_scan(context, left))
+                if left and self._offline():
+                    raise Unavailable(self._waiting_message())
                 for name in left:
                     _LOG.warning("segment_missing", segment=name.hex())
                 context.findings += len(left)
@@ -216,7 +219,7 @@ class Relinker:
                 context.advance(0, cursor=after)
 
     async def _clean_index(self, context: JobContext) -> None:
-        """Have the dedupe index forget segments of which too little is there."""
+        """Drop the dedupe entries of segments that have too few fragments left."""
         await self._wait_for_all(context)
         after, ended = b"", False
         while not ended:
@@ -224,85 +227,87 @@ class Relinker:
             bounds: list[bytes] = []
             request = scrub.ListEntries(after=after, limit=ENTRIES_PAGE)
 
-            async def ask(
+            async def fetch(
                 node: int, request: scrub.ListEntries = request, named: _Missing = named,
                 bounds: list[bytes] = bounds,
             ) -> None:  # fmt: skip
-                reply = await self._ask(node, "store.entries", request)
+                reply = await self._call(node, "store.entries", request)
                 named.update({row.segment: _Referred() for row in reply.segments})
                 if not reply.end and reply.segments:
                     bounds.append(reply.segments[-1].segment)
 
-            await run_all(ask, self._nodes())
+            await run_all(fetch, self._nodes())
             bound, ended = min(bounds, default=max(named, default=after)), not bounds
-            named = {name: seen for name, seen in named.items() if name <= bound}
+            named = {name: state for name, state in named.items() if name <= bound}
             await self._mark_held(after, bound, named)
-            stale = tuple(name for name, seen in named.items() if not seen.is_whole)
+            stale = tuple(name for name, state in named.items() if not state.is_whole)
             if stale:
                 forget = scrub.ForgetEntries(segments=stale)
-                await run_all(lambda node, f=forget: self._ask(node, "store.forget", f),  # type: ignore[misc]
+                await run_all(lambda node, f=forget: self._call(node, "store.forget", f),  # type: ignore[misc]
                               self._nodes())  # fmt: skip
             after = bound
 
-    # --- what is missing
+    # --- finding missing segments
 
-    async def _look(self, after: bytes) -> tuple[_Missing, bytes, bool]:
-        """Give what is missing of the next segments, the last of them, and whether it was the last.
+    async def _scan_page(self, after: bytes) -> tuple[_Missing, bytes, bool]:
+        """Scan one page; return its missing segments, the cursor and whether the scan is done.
 
-        Shards are asked first: what is written meanwhile is on the nodes before it is referred to.
+        Shards are queried first, because new data reaches the nodes before it is referenced.
         """
         referred: _Missing = {}
         bounds: list[bytes] = []
 
-        async def ask(shard: int) -> None:
+        async def fetch(shard: int) -> None:
             group = group_of(ShardId(shard))
             query = queries.encode(queries.Referred(limit=REFERRED_PAGE, after=after))
             request = Internal(group=group, command=query, read=True)
             reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
             rows = queries.decode_references(reply.result)
             for row in rows:
-                seen = referred.setdefault(row.segment, _Referred(row.data))
-                seen.data = max(seen.data, row.data)
-                seen.shards.add(shard)
-                seen.chunks.update(dict.fromkeys(chunk.chunk_id for chunk in row.chunks))
+                state = referred.setdefault(row.segment, _Referred(row.data))
+                state.data = max(state.data, row.data)
+                state.shards.add(shard)
+                state.chunks.update(dict.fromkeys(chunk.chunk_id for chunk in row.chunks))
             if len(rows) == REFERRED_PAGE:
                 bounds.append(rows[-1].segment)
 
-        await run_all(ask, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(fetch, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
         bound = min(bounds, default=max(referred, default=after))
-        referred = {name: seen for name, seen in referred.items() if name <= bound}
+        referred = {name: state for name, state in referred.items() if name <= bound}
         await self._mark_held(after, bound, referred)
-        missing = {n: seen for n, seen in referred.items() if seen.chunks and not seen.is_whole}
+        missing = {n: state for n, state in referred.items() if state.chunks and not state.is_whole}
         return missing, bound, not bounds
 
     async def _mark_held(
         self, after: bytes, bound: bytes, segments: _Missing, nodes: Iterable[int] | None = None,
         page: int = FRAGMENTS_PAGE,
     ) -> None:  # fmt: skip
-        """Note which fragments nodes have of some segments, all after `after` and up to `bound`."""
+        """Record which fragments exist of the given segments in (`after`, `bound`]."""
 
-        async def ask(node: int) -> None:
+        async def fetch(node: int) -> None:
             last = after, _LAST_INDEX
             while True:
                 reply = await self._list(node, *last, page)
                 for info in reply.fragments:
-                    seen = segments.get(info.segment)
-                    if seen is not None:
-                        seen.held.add(info.index)
-                        seen.data = max(seen.data, info.data)
+                    state = segments.get(info.segment)
+                    if state is not None:
+                        state.held.add(info.index)
+                        state.data = max(state.data, info.data)
                 if reply.end or not reply.fragments or reply.fragments[-1].segment > bound:
                     return
                 last = reply.fragments[-1].segment, reply.fragments[-1].index
 
         if segments:
-            await run_all(ask, self._nodes() if nodes is None else nodes)
+            await run_all(fetch, self._nodes() if nodes is None else nodes)
 
-    # --- where it is now
+    # --- locating chunks
 
-    async def _hinted(self, context: JobContext, missing: _Missing) -> dict[bytes, ChunkRef]:
-        """Find chunks where the dedupe index says they are."""
-        wanted = {chunk for seen in missing.values() for chunk in seen.chunks}
-        places: dict[bytes, ChunkRef] = {}
+    async def _locate_by_index(
+        self, context: JobContext, missing: _Missing
+    ) -> dict[bytes, ChunkRef]:
+        """Locate missing chunks through the dedupe index."""
+        wanted = {chunk for state in missing.values() for chunk in state.chunks}
+        locations: dict[bytes, ChunkRef] = {}
         if wanted:
             refs = (await self._index.find(list(wanted))).values()
             segments = {
@@ -311,99 +316,107 @@ class Relinker:
                 )
                 for ref in refs
             }  # fmt: skip
-            await self._read_tables(context, segments.values(), wanted, places)
-        return places
+            await self._read_tables(context, segments.values(), wanted, locations)
+        return locations
 
-    async def _searched(self, context: JobContext, missing: _Missing) -> dict[bytes, ChunkRef]:
+    async def _locate_by_scan(
+        self, context: JobContext, missing: _Missing
+    ) -> dict[bytes, ChunkRef]:
         """Find chunks in the tables of all segments that storage nodes have."""
-        wanted = {chunk for seen in missing.values() for chunk in seen.chunks}
-        places: dict[bytes, ChunkRef] = {}
+        wanted = {chunk for state in missing.values() for chunk in state.chunks}
+        locations: dict[bytes, ChunkRef] = {}
         after = b""
-        while len(places) < len(wanted):
+        while len(locations) < len(wanted):
             listed: dict[bytes, Segment] = {}
             bounds: list[bytes] = []
 
-            async def ask(
+            async def fetch(
                 node: int, after: bytes = after, listed: dict[bytes, Segment] = listed,
                 bounds: list[bytes] = bounds,
             ) -> None:  # fmt: skip
                 reply = await self._list(node, after, _LAST_INDEX)
                 for info in reply.fragments:
-                    form = Profile(info.data, info.parity)
-                    listed[info.segment] = Segment(info.segment, form, info.segment_length)
+                    profile = Profile(info.data, info.parity)
+                    listed[info.segment] = Segment(info.segment, profile, info.segment_length)
                 if not reply.end and reply.fragments:
                     bounds.append(reply.fragments[-1].segment)
 
-            await run_all(ask, self._nodes())
+            await run_all(fetch, self._nodes())
             after = min(bounds, default=b"")
             page = [s for name, s in sorted(listed.items()) if not after or name <= after]
-            await self._read_tables(context, page, wanted, places)
+            await self._read_tables(context, page, wanted, locations)
             if not after:
                 break
-        return places
+        return locations
 
     async def _read_tables(
         self, context: JobContext, segments: Iterable[Segment], wanted: Collection[bytes],
-        places: dict[bytes, ChunkRef],
+        locations: dict[bytes, ChunkRef],
     ) -> None:  # fmt: skip
-        """Note where wanted chunks are in some segments, as far as these can be read."""
+        """Record the locations of wanted chunks in those segments that are readable."""
 
         async def read(segment: Segment) -> None:
-            name, form = segment.segment_id, segment.profile
+            name, profile = segment.segment_id, segment.profile
             if name in self._refused:
                 return
             await context.pace(min(HEAD_BYTES, segment.length))
             rows = [r for r in await self._table(segment) if r.chunk_id in wanted]
-            if rows and await self._is_whole(segment):
+            if rows and await self._is_readable(segment):
                 for row in rows:
-                    places[row.chunk_id] = ChunkRef(
-                        chunk_id=row.chunk_id, segment=name, data=form.data, parity=form.parity,
-                        segment_length=segment.length, at=row.at, stored=row.stored, raw=row.raw,
+                    locations[row.chunk_id] = ChunkRef(
+                        chunk_id=row.chunk_id,
+                        segment=name,
+                        data=profile.data,
+                        parity=profile.parity,
+                        segment_length=segment.length,
+                        at=row.at,
+                        stored=row.stored,
+                        raw=row.raw,
                         key_version=row.key_version,
-                    )  # fmt: skip
+                    )
 
         await run_all(read, segments, at_once=TABLES_AT_ONCE)
 
     async def _table(self, segment: Segment) -> Sequence[Row]:
-        """Read a table; empty if too little of the segment is left."""
+        """Read a segment's chunk table; empty if too few fragments remain."""
         try:
-            return await _patiently(lambda: self._relocator.table(segment))
+            return await _with_retries(lambda: self._relocator.table(segment))
         except (Corrupt, NotFound):
             return ()
 
-    async def _is_whole(self, segment: Segment) -> bool:
-        """Tell whether enough fragments of a segment are there: at its members, or anywhere."""
+    async def _is_readable(self, segment: Segment) -> bool:
+        """Return whether a segment has enough fragments, on its members or on other nodes."""
         name = segment.segment_id
         lists = self._view.map.placement
         members = set(lists[placement_group_of(SegmentId(name), len(lists))])
         nodes = self._nodes()
-        seen = {name: _Referred(segment.profile.data)}
+        state = {name: _Referred(segment.profile.data)}
         before = (int.from_bytes(name, "big") - 1).to_bytes(len(name), "big")
         for some in ([n for n in nodes if n in members], [n for n in nodes if n not in members]):
-            await self._mark_held(before, name, seen, some, ONE)
-            if seen[name].is_whole:
+            await self._mark_held(before, name, state, some, ONE)
+            if state[name].is_whole:
                 return True
         return False
 
     # --- switching
 
     async def _relink(
-        self, context: JobContext, missing: _Missing, places: Mapping[bytes, ChunkRef]
+        self, context: JobContext, missing: _Missing, locations: Mapping[bytes, ChunkRef]
     ) -> _Missing:
-        """Have the shards read chunks from where they are now; give what is left to be found."""
+        """Point the shards at the chunks' new locations; return the chunks still missing."""
         left: _Missing = {}
 
         async def switch(name: bytes) -> None:
-            seen = missing[name]
-            found = [places[chunk] for chunk in seen.chunks if chunk in places]
-            # what moved between nodes while it was looked for is where it was
-            refs = tuple(ref for ref in found if ref.segment != name)
+            state = missing[name]
+            located = [locations[chunk] for chunk in state.chunks if chunk in locations]
+            # A segment that only moved between nodes during the scan needs no relinking.
+            refs = tuple(ref for ref in located if ref.segment != name)
             if refs:
-                await self._refer(name, refs, seen.shards)
-            for ref in found:
-                del seen.chunks[ref.chunk_id]
-            if seen.chunks:
-                left[name] = seen
+                await self._refer(name, refs, state.shards)
+            for ref in located:
+                del state.chunks[ref.chunk_id]
+            if state.chunks:
+                left[name] = state
             elif refs:
                 context.advance(1)
 
@@ -415,31 +428,33 @@ class Relinker:
             await self._relocator.refer(name, refs, shards)
         except Condemned as error:
             self._refused.update(error.detail.get("segments", ()))
-            raise Unavailable("a segment was given up before the backup: again without") from error
+            raise Unavailable(
+                "a segment was condemned before the backup: retrying without it"
+            ) from error
 
-    # --- reaching out
+    # --- remote calls
 
     def _storage_nodes(self) -> list[Any]:
         return [n for n in self._view.map.nodes if n.role == Role.STORAGE]
 
     def _nodes(self) -> list[int]:
-        """Give the storage nodes to be asked."""
+        """Return the storage nodes that are in or draining."""
         serving = (NodeState.IN, NodeState.DRAINING)
         return [n.node_id for n in self._storage_nodes() if n.state in serving]
 
-    def _away(self) -> list[str]:
+    def _offline(self) -> list[str]:
         return [n.name for n in self._storage_nodes() if n.state == NodeState.DOWN]
 
-    def _awaited(self) -> str:
+    def _waiting_message(self) -> str:
         return (
-            f"{', '.join(self._away())} may have what is looked for: start it; it is waited for "
-            "until the cluster gives it up"
+            f"{', '.join(self._offline())} may hold missing chunks: start it; the job "
+            "waits until it is up or marked out"
         )
 
     async def _wait_for_all(self, context: JobContext) -> None:
-        """Wait until every storage node serves or was given up."""
-        while self._away():
-            context.last_error = self._awaited()
+        """Wait until every storage node is either up or marked out."""
+        while self._offline():
+            context.last_error = self._waiting_message()
             await trio.sleep(1.0)
         context.last_error = ""
 
@@ -447,28 +462,28 @@ class Relinker:
         self, node: int, after: bytes, index: int, limit: int = FRAGMENTS_PAGE
     ) -> store.ListFragmentsReply:
         request = store.ListFragments(after=after, after_index=index, limit=limit)
-        reply = await self._ask(node, "store.list", request)
+        reply = await self._call(node, "store.list", request)
         assert isinstance(reply, store.ListFragmentsReply)
         return reply
 
-    async def _ask(self, node: int, method: str, request: Any) -> Any:
+    async def _call(self, node: int, method: str, request: Any) -> Any:
         async def call() -> Any:
             reply, _ = await self._calls.call(node, method, request, timeout_s=ASK_S)
             return reply
 
-        return await _patiently(call)
+        return await _with_retries(call)
 
 
-async def _patiently(ask: Callable[[], Awaitable[_T]]) -> _T:
-    """Ask again a few times: a pass over everything is long, and would begin anew."""
+async def _with_retries(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Retry a call a few times, because a failure would restart a long pass."""
     for attempt in range(TRIES - 1):
         try:
-            return await ask()
+            return await call()
         except (Retryable, DeadlineExceeded):
             await trio.sleep(2**attempt)
-    return await ask()
+    return await call()
 
 
 def under_way(active: Callable[[str], list[JobRecord]]) -> bool:
-    """Tell whether data of a restored backup is still looked for: nothing may be freed then."""
+    """Return whether a relink job is unfinished, in which case nothing may be freed."""
     return bool(active(KIND))

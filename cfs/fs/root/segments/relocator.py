@@ -1,12 +1,12 @@
-"""Writes the chunks of segments again, elsewhere, and has every extent read them from there.
+"""Copies chunks into new segments and switches every extent to the new location.
 
-Segments are never changed. Whoever wants them otherwise, in another form (`rewriter`) or without
-their dead chunks (`compactor`), has three steps done here: read sealed chunks, store them in new
-segments, switch the references in the logs of the shards. The old segment is garbage then.
+Segments are immutable. Re-encoding one (`rewriter`) or dropping its dead chunks (`compactor`) takes
+three steps, provided here: read the encrypted chunks, store them in new segments, and switch the
+references through the shards' logs. The old segment is then garbage.
 
-Sealed bytes move; no key is needed. A crash between any two steps loses nothing: what was stored
-and not referred to yet is found by the dedupe index, or becomes garbage; what was switched in one
-shard only is switched in the others when it is done again.
+Only ciphertext moves, so no key is needed. A crash between any two steps loses nothing. Chunks that
+are stored but not yet referenced are found through the dedupe index or become garbage, and a retry
+completes a switch that reached only some shards.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ from cfs.net.tasks import run_all
 
 COMMAND_S = 15.0
 HEAD_BYTES = 16 << 10
-"""Read first where only some chunks are wanted: the table of 300."""
+"""Size of the first read of a segment's chunk table; enough for 300 chunks."""
 
 
 class Reader(Protocol):
-    """`cfs.fs.data.fragments.Fragments`."""
+    """Reads segments; implemented by `cfs.fs.data.fragments.Fragments`."""
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
-        """Give bytes of a segment."""
+        """Return a byte range of a segment."""
         ...
 
 
 class Packs(Protocol):
-    """`cfs.fs.data.uploader.Uploader`."""
+    """Stores chunks in segments; implemented by `cfs.fs.data.uploader.Uploader`."""
 
     async def pack(
         self,
@@ -49,20 +49,20 @@ class Packs(Protocol):
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = ...,
     ) -> list[ChunkRef]:
-        """Store sealed chunks; give where each is, once durable."""
+        """Store encrypted chunks durably and return their locations."""
         ...
 
     async def find(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
-        """Look chunks up in the dedupe index; a hint."""
+        """Look up chunks in the dedupe index. The result is only a hint."""
         ...
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Take segments out of every later answer."""
+        """Exclude these segments from all later lookups."""
         ...
 
 
 class DataPath(NamedTuple):
-    """How this process reads and writes segments; `ready` waits until it may write."""
+    """This process's segment reader and uploader; `ready` waits until it may write."""
 
     reader: Reader
     uploader: Packs
@@ -70,14 +70,14 @@ class DataPath(NamedTuple):
 
 
 class Relocator:
-    """See the module."""
+    """Moves encrypted chunks to new segments and updates the references to them."""
 
     def __init__(self, *, shards: Shards, data: DataPath) -> None:
         self._shards = shards
         self._reader, self._uploader, self.ready = data
 
     async def read(self, segment: Segment, wanted: Collection[int] | None = None) -> list[Sealed]:
-        """Read all chunks of a segment, or those that begin at the places `wanted`.
+        """Read all chunks of a segment, or those that start at the offsets `wanted`.
 
         Raises Corrupt or NotFound when too few fragments are left, Unavailable.
         """
@@ -97,7 +97,7 @@ class Relocator:
         return chunks
 
     async def table(self, segment: Segment) -> list[Row]:
-        """Read where each chunk of a segment is. Raises as `read`."""
+        """Read a segment's chunk table. Raises the same errors as `read`."""
         head = await self._reader.read(segment, 0, min(HEAD_BYTES, segment.length))
         length = container.table_length(head)
         if length > len(head):
@@ -107,9 +107,9 @@ class Relocator:
     async def store(
         self, chunks: Mapping[bytes, Sequence[Sealed]], accept: Callable[[ChunkRef], bool]
     ) -> list[ChunkRef]:
-        """Store the chunks of some segments elsewhere; give where they are, once durable.
+        """Store the chunks of some segments durably elsewhere; return their new locations.
 
-        What is stored already, in none of these segments, counts if `accept` says so.
+        An existing copy outside these segments is reused if `accept` approves it.
         """
         sealed = [chunk for of_segment in chunks.values() for chunk in of_segment]
         return await self._uploader.pack(sealed, avoid=frozenset(chunks), accept=accept)
@@ -118,9 +118,9 @@ class Relocator:
         self, chunks: Mapping[bytes, Sequence[Sealed]], refs: Iterable[ChunkRef],
         shards: Callable[[bytes], Iterable[int]],
     ) -> None:  # fmt: skip
-        """Have the shards that refer to each segment read its chunks from where they are now.
+        """Switch the shards' references from the old segments to the chunks' new locations.
 
-        Raises Unavailable when a new segment was collected meanwhile, and what a shard raises.
+        Raises a shard's error, or Unavailable if a new segment was collected meanwhile.
         """
         by_id = {bytes(ref.chunk_id): ref for ref in refs}
         for segment, of_segment in chunks.items():
@@ -129,12 +129,12 @@ class Relocator:
                 await self.refer(segment, new, shards(segment))
             except Condemned as error:
                 self._uploader.forget(error.detail.get("segments", ()))
-                raise Unavailable("a new segment was collected meanwhile: again") from error
+                raise Unavailable("a new segment was collected meanwhile: retrying") from error
 
     async def refer(
         self, segment: bytes, refs: tuple[ChunkRef, ...], shards: Iterable[int]
     ) -> None:
-        """Have shards read chunks of a segment from where `refs` say. Raises what a shard raises.
+        """Switch the references to one segment's chunks to `refs`. Raises a shard's error.
 
         Condemned names the segments that a shard may not refer to.
         """
@@ -153,7 +153,7 @@ class Relocator:
 
 
 def _runs(rows: Iterable[Row]) -> list[list[Row]]:
-    """Put rows together whose chunks lie side by side."""
+    """Group table rows into runs of adjacent chunks."""
     runs: list[list[Row]] = []
     for row in rows:
         if not runs or runs[-1][-1].at + runs[-1][-1].stored != row.at:

@@ -1,15 +1,15 @@
-"""Makes a new volume key, seals anew what older ones have sealed, and retires them: `reseal`.
+"""The `reseal` job: creates a volume key, re-encrypts all data and retires the older keys.
 
-Every shard is asked for the pages that refer to such chunks, live ones and those that snapshots
-keep; the trash is among the live ones. Their bytes are opened, sealed with the new key, stored like
-any others, and the pages switched (`cfs.core.meta.resealing`). The collector frees what nothing
-refers to any more.
+Every shard lists the extent pages that refer to chunks under older keys, both live pages (including
+the trash) and those of snapshots. The chunks are decrypted, encrypted with the new key and stored
+like any others, and the pages are switched (`cfs.core.meta.resealing`). The collector frees the
+segments that become unreferenced.
 
-Once a pass finds nothing, the shards are told to take no extents of the older keys. If another pass
-then finds nothing either, the root group forgets the keys.
+Once a pass finds nothing, the shards start rejecting extents under the older keys. If one more pass
+also finds nothing, the root group deletes those keys.
 
-The cursor is the version of the new key. Nothing else is remembered: what is done is not found
-again, whoever leads and however often.
+The cursor is the version of the new key. No other state is needed, because a later pass on any
+leader does not find finished work again.
 """
 
 from __future__ import annotations
@@ -48,31 +48,31 @@ from cfs.fs.root.segments.sweep import Shards
 from cfs.net.ports import Threads
 
 LEVEL = 2
-"""With which the commands of shards came."""
+"""The feature level that introduced the shards' re-encryption commands."""
 ASK_S = 10.0
 COMMAND_S = 15.0
 ASKING_SHARE = 0.2
-"""Part of the time in which a shard looks through its pages."""
+"""Fraction of time that a shard spends scanning its extent pages."""
 PAUSE_S = 2.0
-"""Between passes: mounts take the new key over in that time."""
+"""Pause between passes, during which mounts switch to the new key."""
 KNOWN_MAX = 65_536
-"""Chunks sealed anew that are remembered, about 30 MiB: copies by reference are sealed once."""
+"""Re-encrypted chunks cached (about 30 MiB), so that shared chunks are processed once."""
 
 
 @dataclass(slots=True)
 class _Work:
-    """One run of the job."""
+    """The state of one run of the re-encryption job."""
 
     context: JobContext
     sealer: Sealer
     chunks: int = 0
     known: OrderedDict[bytes, ChunkRef] = field(default_factory=OrderedDict)
-    """By the id of the chunk that it is instead of."""
+    """The locations of re-encrypted chunks, by the id of the original chunk."""
     unreadable: set[bytes] = field(default_factory=set)
 
 
 class Resealer:
-    """See the module. `kind` is to be registered."""
+    """Runs the re-encryption job on the root leader; the caller registers `kind`."""
 
     def __init__(
         self, *, replica: RootReplica, vault: Vault, shards: Shards, data: DataPath,
@@ -94,15 +94,15 @@ class Resealer:
         )
 
     def _check(self, _spec: dict[str, Any]) -> None:
-        levels.require(LEVEL, self._replica.require().level, "sealing data anew")
+        levels.require(LEVEL, self._replica.require().level, "re-encrypting data")
         site = read_site(self._replica.state)
         if site is not None:
             raise Refused(
-                f"site {site.peer} has data sealed with the same keys, which must stay for it"
+                f"site {site.peer} has data encrypted with the same keys, so they cannot be retired"
             )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Seal anew until nothing is left, then retire the older keys."""
+        """Re-encrypt all data under older keys, then retire those keys."""
         self._check(job.spec)
         await self._relocator.ready()
         current = int(job.cursor or 0) or await self._new_key()
@@ -110,7 +110,7 @@ class Resealer:
         keys = self._vault.volume_keys(await self._replica.read())
         work = _Work(context, Sealer(keys, current))
         while True:
-            while await self._pass(work, current):  # noqa: ASYNC110 - mounts take the key over
+            while await self._pass(work, current):  # noqa: ASYNC110 - mounts switch keys
                 await trio.sleep(PAUSE_S)
             if work.unreadable:
                 raise Corrupt(
@@ -140,32 +140,32 @@ class Resealer:
             return await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
 
     async def _pass(self, work: _Work, current: int) -> int:
-        """Go through all shards; give how many extents were found that could be switched."""
-        found = 0
+        """Re-encrypt in every shard once; return how many chunks were switched."""
+        switched = 0
         count = self._replica.cluster().shard_count
         for shard in range(count):
             work.context.message = f"shard {shard} of {count}"
             after = b""
             while True:
                 began = trio.current_time()
-                reply = await self._ask(shard, Old(below=current, after=after))
-                asked_s = trio.current_time() - began
+                reply = await self._query(shard, Old(below=current, after=after))
+                query_s = trio.current_time() - began
                 if reply.pages:
-                    found += await self._reseal(work, shard, reply.pages)
+                    switched += await self._reencrypt_pages(work, shard, reply.pages)
                 after = reply.after
                 if not after:
                     break
-                await trio.sleep(asked_s / ASKING_SHARE - asked_s)
-        return found
+                await trio.sleep(query_s / ASKING_SHARE - query_s)
+        return switched
 
-    async def _ask(self, shard: int, query: Old) -> Any:
+    async def _query(self, shard: int, query: Old) -> Any:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
         reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
         return queries.decode_old(reply.result)
 
-    async def _reseal(self, work: _Work, shard: int, pages: Sequence[OldPage]) -> int:
-        """Seal the chunks of some pages anew and have the pages refer to them."""
+    async def _reencrypt_pages(self, work: _Work, shard: int, pages: Sequence[OldPage]) -> int:
+        """Re-encrypt the chunks of some extent pages and switch the pages to them."""
         extents = {bytes(e.chunk_id): e for page in pages for e in page.extents}
         missing = [
             extent
@@ -173,16 +173,16 @@ class Resealer:
             if chunk_id not in work.known and chunk_id not in work.unreadable
         ]
         await work.context.pace(2 * sum(extent.stored for extent in missing))
-        sealed = await self._read(work, missing)
-        if sealed:
-            anew = await self._threads.run(_seal_anew, work.sealer, sealed)
-            damaged = {bytes(chunk.chunk_id) for chunk in sealed} - anew.keys()
+        encrypted = await self._read(work, missing)
+        if encrypted:
+            reencrypted = await self._threads.run(_reencrypt_chunks, work.sealer, encrypted)
+            damaged = {bytes(chunk.chunk_id) for chunk in encrypted} - reencrypted.keys()
             work.unreadable |= damaged
             work.context.findings += len(damaged)
-            refs = await self._uploader.pack(list(anew.values()))
-            work.known.update(zip(anew, refs, strict=True))
-            work.chunks += len(anew)
-            work.context.advance(sum(len(chunk.blob) for chunk in sealed))
+            refs = await self._uploader.pack(list(reencrypted.values()))
+            work.known.update(zip(reencrypted, refs, strict=True))
+            work.chunks += len(reencrypted)
+            work.context.advance(sum(len(chunk.blob) for chunk in encrypted))
         chunks = tuple((c, work.known[c]) for c in extents if c in work.known)
         while len(work.known) > KNOWN_MAX:
             work.known.popitem(last=False)
@@ -193,37 +193,37 @@ class Resealer:
             await self._shards.command(group_of(ShardId(shard)), command, timeout_s=COMMAND_S)
         except Condemned as error:
             self._uploader.forget(error.detail.get("segments", ()))
-            raise Unavailable("a new segment was collected meanwhile: again") from error
+            raise Unavailable("a new segment was collected meanwhile: retrying") from error
         return len(chunks)
 
     async def _read(self, work: _Work, extents: Iterable[Extent]) -> list[Sealed]:
-        """Read chunks as they are sealed; those that cannot be read are findings."""
-        sealed: list[Sealed] = []
+        """Read encrypted chunks, counting unreadable ones as findings."""
+        encrypted: list[Sealed] = []
         segments: dict[Segment, dict[int, Extent]] = {}
         for e in extents:
             if e.kind is ExtentKind.INLINE:
-                sealed.append(Sealed(ChunkId(e.chunk_id), e.key_version, e.raw, e.inline))
+                encrypted.append(Sealed(ChunkId(e.chunk_id), e.key_version, e.raw, e.inline))
             else:
                 segment = Segment(e.segment, Profile(e.data, e.parity), e.segment_length)
                 segments.setdefault(segment, {})[e.at] = e
         for segment, wanted in segments.items():
             try:
-                sealed += await self._relocator.read(segment, wanted.keys())
+                encrypted += await self._relocator.read(segment, wanted.keys())
             except (Corrupt, NotFound, Newer) as error:
                 work.unreadable |= {bytes(e.chunk_id) for e in wanted.values()}
                 work.context.findings += len(wanted)
                 work.context.last_error = f"segment {segment.segment_id.hex()}: {error}"
-        return sealed
+        return encrypted
 
 
-def _seal_anew(sealer: Sealer, chunks: Iterable[Sealed]) -> dict[bytes, Sealed]:
-    """Give chunks, by their ids, sealed with the key in force; those that do not open are left out.
+def _reencrypt_chunks(sealer: Sealer, chunks: Iterable[Sealed]) -> dict[bytes, Sealed]:
+    """Re-encrypt chunks with the current key and return them by their old ids.
 
-    Raises Newer.
+    Chunks that fail to decrypt are omitted. Raises Newer.
     """
-    anew: dict[bytes, Sealed] = {}
+    reencrypted: dict[bytes, Sealed] = {}
     for chunk in chunks:
         with contextlib.suppress(Corrupt):
             plain = sealer.open(chunk.chunk_id, chunk.key_version, chunk.raw, chunk.blob)
-            anew[chunk.chunk_id] = sealer.seal(plain)
-    return anew
+            reencrypted[chunk.chunk_id] = sealer.seal(plain)
+    return reencrypted

@@ -1,10 +1,10 @@
-"""Brings segments to the erasure profile in force: the job `reencode`.
+"""The `reencode` job, which converts segments to the current erasure profile.
 
-What was written while nodes were missing is replicated, and what was written by an earlier profile
-has that one's form. Their chunks are written again by `relocator`, and the collector frees the old
-segments like any other. That is waited for: what nothing refers to may be a write that is committed
-later, or a chunk that a client has just found in the dedupe index. Either it is referred to at the
-next look, and written again, or it is condemned, and who comes too late writes it anew.
+Data written while nodes were missing is replicated, and older data may use an earlier profile.
+`relocator` rewrites the chunks of such segments, and the collector frees the old ones like any
+others. The job waits for that, because an unreferenced segment may belong to a write that commits
+later, or hold a chunk that a client has just found in the dedupe index. Either the next scan finds
+it referenced and rewrites it, or it is condemned and the late client uploads its data again.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ _LOG = structlog.get_logger()
 
 GROUPS_AT_ONCE = 32
 BATCH_BYTES = 4 << 20
-"""Small segments of one batch are written together."""
+"""The size up to which small segments are rewritten together."""
 WAIT_S_MIN = 2.0
 WAIT_S_MAX = 30.0
 
 
 @dataclass(slots=True)
 class _Work:
-    """One run of the job."""
+    """The state of one run of the re-encoding job."""
 
     context: JobContext
     rewritten: int = 0
@@ -55,7 +55,7 @@ class _Work:
 
 
 class Rewriter:
-    """See the module. `kind` is to be registered; `free` is the collector's."""
+    """Runs the `reencode` job. The caller registers `kind`; `free` is `Collector.free`."""
 
     def __init__(
         self,
@@ -80,49 +80,49 @@ class Rewriter:
         )
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Rewrite what has another form than the profile in force gives it."""
+        """Rewrite every segment that does not match the current erasure profile."""
         await self._relocator.ready()
         self._require_members()
         degraded = self._replica.degraded()
         epoch = get_counters(self._replica.state).epoch
         nodes = {r.node.node_id for r in self._replica.nodes()}
-        await self._fragments.seal(nodes, epoch)  # no write by an older profile comes after this
+        await self._fragments.seal(nodes, epoch)  # no write with an older profile can follow
         count = len(self._mover.lists())
         first = int(job.cursor or b"0")
         work = _Work(context)
-        left = set(range(first))  # looked at before this was interrupted
+        left = set(range(first))  # scanned before an interruption
         for groups in batched(range(first, count), GROUPS_AT_ONCE):
             context.message = f"group {groups[0]} of {count}"
-            left |= await self._renew(work, groups)
+            left |= await self._reencode_groups(work, groups)
             context.advance(0, cursor=str(groups[-1] + 1).encode())
         wait_s = WAIT_S_MIN
         while left:
             context.message = f"{len(left)} groups wait for the collector"
             await trio.sleep(wait_s)
             wait_s = min(1.5 * wait_s, WAIT_S_MAX)
-            looked_at, left = sorted(left), set()
-            for groups in batched(looked_at, GROUPS_AT_ONCE):
-                left |= await self._renew(work, groups)
+            pending, left = sorted(left), set()
+            for groups in batched(pending, GROUPS_AT_ONCE):
+                left |= await self._reencode_groups(work, groups)
         if degraded:
             await self._replica.propose(commands.Whole(epoch=degraded))
         context.total = context.done
         return {"segments": work.rewritten, "bytes": context.done}
 
     def _require_members(self) -> None:
-        """Have the placer finish first: what is written to a short list takes another form."""
+        """Raise Unavailable while groups have too few members to store the current profile."""
         total = self._replica.cluster().profile.total
         short = sum(len(record.members) < total for record in self._mover.lists())
         if short:
             raise Unavailable(f"{short} groups have fewer members than the profile needs")
 
-    async def _renew(self, work: _Work, groups: Sequence[int]) -> set[int]:
-        """Rewrite what has another form and is referred to; give the groups to look at again."""
+    async def _reencode_groups(self, work: _Work, groups: Sequence[int]) -> set[int]:
+        """Rewrite referenced segments of another profile; return the groups to scan again."""
         context = work.context
         old = await self._old_segments(groups)
         garbage = await self._fragments.garbage(list(old))
         self._free(garbage)
-        passed_over = garbage | work.unreadable
-        due = [segment for name, (_, segment) in sorted(old.items()) if name not in passed_over]
+        skipped = garbage | work.unreadable
+        due = [segment for name, (_, segment) in sorted(old.items()) if name not in skipped]
         context.total = max(context.total, context.done + sum(s.length for s in due))
         for batch in batches(due):
             await context.pace(2 * sum(s.length for s in batch))
@@ -131,17 +131,17 @@ class Rewriter:
         return {group for name, (group, _) in old.items() if name not in work.unreadable}
 
     async def _old_segments(self, groups: Sequence[int]) -> dict[bytes, tuple[int, Segment]]:
-        """List the segments of some groups that have another form, with their groups."""
+        """Return the segments in `groups` that use another profile, each with its group."""
         profile = self._replica.cluster().profile
         lists = self._mover.lists()
         listing = await self._fragments.listing({g: lists[g].members for g in groups})
         old: dict[bytes, tuple[int, Segment]] = {}
         for group, segments in listing.items():
             for name, copies in segments.items():
-                form = copies.held[0][1]
-                now = Profile(form.data, form.parity)
-                if now != form_of(form.segment_length, profile):
-                    old[name] = group, Segment(name, now, form.segment_length)
+                first = copies.held[0][1]
+                actual = Profile(first.data, first.parity)
+                if actual != form_of(first.segment_length, profile):
+                    old[name] = group, Segment(name, actual, first.segment_length)
         return old
 
     async def _rewrite(self, work: _Work, batch: list[Segment]) -> None:
@@ -152,45 +152,45 @@ class Rewriter:
                 chunks[segment.segment_id] = await self._relocator.read(segment)
             except (Corrupt, NotFound, Newer) as error:
                 if await self._fragments.garbage([segment.segment_id]):
-                    continue  # it went meanwhile
+                    continue  # the segment was deleted meanwhile
                 work.unreadable.add(segment.segment_id)
                 work.context.findings += 1
                 work.context.last_error = f"segment {segment.segment_id.hex()}: {error}"
         if not any(chunks.values()):
             return
-        # an attempt before this one may have left copies in another form: those do not count
-        refs = await self._relocator.store(chunks, accept=self._in_form)
-        if not all(map(self._in_form, refs)):
+        # An earlier attempt may have left copies with another profile, which must not be reused.
+        refs = await self._relocator.store(chunks, accept=self._has_current_profile)
+        if not all(map(self._has_current_profile, refs)):
             profile = self._replica.cluster().profile
             raise Unavailable(
                 f"{profile.data}+{profile.parity} cannot be written now: nodes are missing, or "
                 "groups wait for members"
             )
-        everywhere = range(self._replica.cluster().shard_count)
-        await self._relocator.switch(chunks, refs, lambda _segment: everywhere)
+        all_shards = range(self._replica.cluster().shard_count)
+        await self._relocator.switch(chunks, refs, lambda _segment: all_shards)
         work.rewritten += len(chunks)
 
-    def _in_form(self, ref: ChunkRef) -> bool:
-        form = form_of(ref.segment_length, self._replica.cluster().profile)
-        return (ref.data, ref.parity) == _pair(form)
+    def _has_current_profile(self, ref: ChunkRef) -> bool:
+        expected = form_of(ref.segment_length, self._replica.cluster().profile)
+        return (ref.data, ref.parity) == _pair(expected)
 
 
 def form_of(length: int, profile: Profile) -> Profile:
-    """Give the form that a segment of so many bytes should have."""
+    """Return the erasure profile that a segment of this length should use."""
     return Profile(1, profile.parity) if length <= REPLICATE_BYTES_MAX else profile
 
 
 def batches(segments: Iterable[Segment]) -> list[list[Segment]]:
-    """Cut a list of segments into batches of about `BATCH_BYTES`."""
-    made: list[list[Segment]] = []
+    """Split segments into batches of about `BATCH_BYTES`."""
+    result: list[list[Segment]] = []
     size = BATCH_BYTES
     for segment in segments:
         if size + segment.length > BATCH_BYTES:
-            made.append([])
+            result.append([])
             size = 0
-        made[-1].append(segment)
+        result[-1].append(segment)
         size += segment.length
-    return made
+    return result
 
 
 def _pair(profile: Profile) -> tuple[int, int]:

@@ -1,8 +1,9 @@
-"""Finds out which chunks of segments are live, in all shards together.
+"""Finds the live chunks of segments by merging the references of all shards.
 
-Every shard tells of its references in the order of segments (`cfs.core.meta.live`), a page at a
-time; a segment is judged once every shard is past it. Whoever is behind is asked next, so a page a
-shard is in memory whatever is stored. Only reads: what is found may be outdated when it is given.
+Every shard lists its references in segment order (`cfs.core.meta.live`), one page at a time. A
+segment is evaluated once every shard is past it. The shard that is furthest behind is queried next,
+so memory use is one page per shard regardless of the cluster's size. The survey only reads, and its
+results may already be stale when they are returned.
 """
 
 from __future__ import annotations
@@ -26,19 +27,19 @@ ASK_S = 10.0
 
 @dataclass(slots=True)
 class Found:
-    """What extents refer to of one segment."""
+    """The referenced chunks of one segment."""
 
     segment: Segment
     chunks: dict[int, int] = field(default_factory=dict)
-    """Sealed bytes, by where in the segment."""
+    """The encrypted size of each live chunk, by offset in the segment."""
     needs: dict[int, int] = field(default_factory=dict)
-    """How many of them there is a need for."""
+    """The bytes of each chunk that files actually use, by offset in the segment."""
     shards: set[int] = field(default_factory=set)
     full: bool = False
-    """One shard alone uses it well."""
+    """Whether a single shard uses enough of the segment to rule out compaction."""
 
     def add(self, shard: int, part: Part) -> None:
-        """Add what a shard refers to."""
+        """Add one shard's references to the segment."""
         self.shards.add(shard)
         numbers = iter(part.chunks)
         for at, stored, needed in zip(numbers, numbers, numbers, strict=True):
@@ -47,18 +48,18 @@ class Found:
 
     @property
     def live(self) -> int:
-        """The sealed bytes of live chunks, with their rows in the table."""
+        """The encrypted size of the live chunks, including their table rows."""
         return sum(self.chunks.values()) + ROW_BYTES * len(self.chunks)
 
     @property
     def needed(self) -> int:
-        """The same for what is needed of them."""
+        """The size of the used parts of the live chunks, including their table rows."""
         return sum(self.needs.values()) + ROW_BYTES * len(self.needs)
 
 
 @dataclass(slots=True)
 class _Stream:
-    """How far one shard has told."""
+    """The scan position and buffered references of one shard."""
 
     after: bytes = b""
     ended: bool = False
@@ -67,43 +68,43 @@ class _Stream:
 
     @property
     def bound(self) -> bytes:
-        """Give the first segment that it has perhaps not told all of."""
+        """The first segment whose references the shard may not have listed completely."""
         return self.after[1 : 1 + SEGMENT_ID_BYTES]
 
 
 class Survey:
-    """One look at everything, in steps; or at some segments, at once."""
+    """Measures segment usage, either in a stepwise full scan or for selected segments."""
 
     def __init__(self, shards: Shards, shard_count: int) -> None:
         self._shards = shards
         self._streams = [_Stream() for _ in range(shard_count)]
         self.changes: dict[int, int] = {}
-        """By shard: its number of changes when it was first asked."""
+        """Each shard's change counter at its first query."""
 
     @property
     def ended(self) -> bool:
-        """Tell whether everything was given."""
+        """Whether the scan has returned all its results."""
         return all(stream.ended and not stream.parts for stream in self._streams)
 
     async def same(self, changes: Mapping[int, int]) -> bool:
-        """Tell whether no shard has had a change since it gave these numbers."""
+        """Return whether every shard's change counter still has the given value."""
         for shard in range(len(self._streams)):
-            known = changes.get(shard, -1)
-            if (await self._ask(shard, Live(changes=known))).changes != known:
+            previous = changes.get(shard, -1)
+            if (await self._query(shard, Live(changes=previous))).changes != previous:
                 return False
         return True
 
     async def step(self) -> tuple[list[Found], list[Thin]]:
-        """Give the next segments that are not well used, and files that show little of chunks.
+        """Return the next underused segments, and files that use little of their chunks.
 
-        Raises what a shard's leader raises: the same step may be tried again.
+        Raises a shard leader's error, after which the step can be retried.
         """
         bound = min((s.bound for s in self._streams if not s.ended), default=b"")
         thin: list[Thin] = []
 
-        async def go_on(shard: int) -> None:
+        async def fetch_page(shard: int) -> None:
             stream = self._streams[shard]
-            reply = await self._ask(shard, Live(after=stream.after))
+            reply = await self._query(shard, Live(after=stream.after))
             self.changes.setdefault(shard, reply.changes)
             stream.parts += reply.parts
             stream.full = reply.full
@@ -111,67 +112,71 @@ class Survey:
             thin.extend(reply.thin)
 
         behind = [n for n, s in enumerate(self._streams) if not s.ended and s.bound == bound]
-        await run_all(go_on, behind, at_once=ASKS_AT_ONCE)
+        await run_all(fetch_page, behind, at_once=ASKS_AT_ONCE)
         return self._complete(), thin
 
     def _complete(self) -> list[Found]:
-        """Take out what every shard has told of."""
+        """Remove and return the underused segments that every shard has finished listing."""
         open_bounds = [s.bound for s in self._streams if not s.ended]
-        found: dict[bytes, Found] = {}
+        usages: dict[bytes, Found] = {}
         for shard, stream in enumerate(self._streams):
-            told = len(stream.parts)
+            complete = len(stream.parts)
             if open_bounds:
                 bound = min(open_bounds)
-                told = next((n for n, p in enumerate(stream.parts) if p.segment >= bound), told)
-            _add(found, shard, stream.parts[:told])
-            del stream.parts[:told]
+                complete = next(
+                    (n for n, p in enumerate(stream.parts) if p.segment >= bound), complete
+                )
+            _add(usages, shard, stream.parts[:complete])
+            del stream.parts[:complete]
         return [
-            seen
-            for name, seen in found.items()
+            usage
+            for name, usage in usages.items()
             if not any(_contains(stream.full, name) for stream in self._streams)
         ]
 
     async def look_at(self, segments: Iterable[bytes]) -> dict[bytes, Found]:
-        """Say what is live of some segments now; what nothing refers to is left out."""
-        found: dict[bytes, Found] = {}
+        """Return the current usage of some segments, omitting unreferenced ones."""
+        usages: dict[bytes, Found] = {}
         names = sorted(segments)
 
-        async def ask(page: tuple[bytes, ...], shard: int) -> None:
+        async def fetch(page: tuple[bytes, ...], shard: int) -> None:
             after = b""
             while True:
-                reply = await self._ask(shard, Live(after=after, segments=page))
-                _add(found, shard, reply.parts)
+                reply = await self._query(shard, Live(after=after, segments=page))
+                _add(usages, shard, reply.parts)
                 for name in page:
                     if _contains(reply.full, name):
-                        found.setdefault(name, Found(Segment(name, Profile(1, 0), 0))).full = True
+                        usages.setdefault(name, Found(Segment(name, Profile(1, 0), 0))).full = True
                 after = reply.after
                 if not after:
                     return
 
         for start in range(0, len(names), SEGMENTS_MAX):
             page = tuple(names[start : start + SEGMENTS_MAX])
-            everywhere = range(len(self._streams))
-            await run_all(functools.partial(ask, page), everywhere, at_once=ASKS_AT_ONCE)
-        return found
+            all_shards = range(len(self._streams))
+            await run_all(functools.partial(fetch, page), all_shards, at_once=ASKS_AT_ONCE)
+        return usages
 
-    async def _ask(self, shard: int, query: Live) -> LiveReply:
+    async def _query(self, shard: int, query: Live) -> LiveReply:
         group = group_of(ShardId(shard))
         request = Internal(group=group, command=queries.encode(query), read=True)
         reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
         return queries.decode_live(reply.result)
 
 
-def _add(found: dict[bytes, Found], shard: int, parts: Iterable[Part]) -> None:
+def _add(usages: dict[bytes, Found], shard: int, parts: Iterable[Part]) -> None:
     for part in parts:
-        seen = found.get(part.segment)
-        if seen is None:
-            form = Profile(part.data, part.parity)
-            seen = found[part.segment] = Found(Segment(part.segment, form, part.segment_length))
-        seen.add(shard, part)
+        usage = usages.get(part.segment)
+        if usage is None:
+            profile = Profile(part.data, part.parity)
+            usage = usages[part.segment] = Found(
+                Segment(part.segment, profile, part.segment_length)
+            )
+        usage.add(shard, part)
 
 
 def _contains(joined: bytes, segment: bytes) -> bool:
-    """Tell whether a segment is among sorted ids that were joined."""
+    """Return whether a segment is in a concatenation of sorted ids."""
     size = SEGMENT_ID_BYTES
     low, high = 0, len(joined) // size
     while low < high:

@@ -1,12 +1,12 @@
-"""Finds segments that may be garbage; says nothing about whether they are.
+"""Finds candidates for garbage collection; the collector decides whether they are garbage.
 
-Two sources: what shards noted when the last extent of a segment went (cheap, every pass), and
-fragments on storage nodes that no shard refers to (writers that died between upload and commit).
-Fragments younger than `AGE_MIN_S` are passed over: their commit may be on its way. That is a
-heuristic to save work; safety comes from condemning.
+There are two sources: segments that a shard recorded when it dropped their last extent (cheap,
+every pass), and fragments on storage nodes that no shard refers to (left by writers that died
+between upload and commit). Fragments younger than `AGE_MIN_S` are skipped, because their commit may
+be in flight. That heuristic only saves work; safety comes from condemnation.
 
-Storage nodes are gone through page by page. A page is turned once, so what it named is kept until
-the shards were asked about it, and what they do not refer to until it was given to the collector.
+Storage nodes are listed page by page, and each page is read only once. So its segments are kept
+until the shards have been queried, and the unreferenced ones until the collector has taken them.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _LOG = structlog.get_logger()
 AGE_MIN_S = 300
 PAGE = 1000
 LISTED_MAX = 16_384
-"""Segments asked about in one pass: some 20 ms in each shard, and 2 MiB here."""
+"""Segments checked in one pass: about 20 ms in each shard, and 2 MiB of memory here."""
 ASK_S = 5.0
 FORGET_S = 5.0
 ASKS_AT_ONCE = 2
-"""Shards that work on a question at the same time: they share nodes with what clients wait for."""
+"""Number of shards queried concurrently; low because their nodes also serve clients."""
 
 
 class Shards(Protocol):
@@ -51,12 +51,12 @@ class Shards(Protocol):
     async def command(
         self, group: int, command: shard_commands.Command, *, timeout_s: float
     ) -> results.Result:
-        """Have the leader of a group apply a command; raises the error of a `Failed` result."""
+        """Apply a command through a group's leader. Raises the error of a `Failed` result."""
         ...
 
 
 class Sweep:
-    """Gathers candidates; remembers how far it is on each storage node."""
+    """Gathers garbage candidates, keeping a cursor for each storage node."""
 
     def __init__(self, *, view: ClusterView, shards: Shards, calls: Calls) -> None:
         self._view = view
@@ -64,47 +64,47 @@ class Sweep:
         self._calls = calls
         self._cursors: dict[int, tuple[bytes, int]] = {}
         self._round: dict[int, None] = {}
-        """Storage nodes that are still to be gone through before any is begun again."""
+        """Storage nodes that must be listed to the end before any node is started again."""
         self._listed: dict[bytes, None] = {}
         self._unreferred: dict[bytes, None] = {}
         self._noted_after: dict[int, bytes] = {}
 
     async def noted(self, limit: int) -> list[bytes]:
-        """Take the next page of what every shard noted. Raises what a shard's leader raises.
+        """Return the next page of each shard's garbage candidates. Raises a leader's error.
 
-        Page after page, because what other shards still refer to stays noted.
+        Paging is necessary because a candidate stays listed while other shards still refer to it.
         """
-        found: dict[bytes, None] = {}
+        candidates: dict[bytes, None] = {}
         share = max(1, limit // self._view.map.shard_count)
-        answers = await self._ask_shards(
+        answers = await self._query_shards(
             lambda shard: queries.Candidates(limit=share, after=self._noted_after.get(shard, b""))
         )
         for shard, answer in answers.items():
-            found.update(dict.fromkeys(answer))
+            candidates.update(dict.fromkeys(answer))
             self._noted_after[shard] = answer[-1] if len(answer) == share else b""
-        return list(found)
+        return list(candidates)
 
     @property
     def midway(self) -> bool:
-        """Tell whether some storage node was not gone through to its end."""
+        """Whether a sweep of the storage nodes is in progress."""
         return bool(self._round or self._listed or self._unreferred)
 
     async def orphans(self, limit: int) -> list[bytes]:
-        """Go on through the storage nodes that are in; give up to `limit` that nobody refers to."""
+        """Continue the sweep of storage nodes; return up to `limit` unreferenced segments."""
         if len(self._unreferred) < limit:
             await self._list()
             while self._listed:
-                asked = list(islice(self._listed, queries.SEGMENTS_MAX))
-                self._unreferred.update(dict.fromkeys(await self.unreferred(asked)))
-                for segment in asked:  # only now: a shard may not have answered
+                batch = list(islice(self._listed, queries.SEGMENTS_MAX))
+                self._unreferred.update(dict.fromkeys(await self.unreferred(batch)))
+                for segment in batch:  # only after the query, which may fail
                     del self._listed[segment]
-        given = list(islice(self._unreferred, limit))
-        for segment in given:
+        result = list(islice(self._unreferred, limit))
+        for segment in result:
             del self._unreferred[segment]
-        return given
+        return result
 
     async def _list(self) -> None:
-        """Take pages, by turns from every node of the round, until there is enough to ask about."""
+        """List the remaining nodes round-robin until `LISTED_MAX` segments are collected."""
         serving = [
             n.node_id
             for n in self._view.map.nodes
@@ -118,18 +118,18 @@ class Sweep:
                 self._round[node] = None
 
     async def unreferred(self, segments: list[bytes]) -> list[bytes]:
-        """Give those that no shard refers to."""
+        """Return the given segments that no shard refers to."""
         free: list[bytes] = []
         for start in range(0, len(segments), queries.SEGMENTS_MAX):
             page = segments[start : start + queries.SEGMENTS_MAX]
             query = queries.Unreferred(segments=tuple(page))
-            asked = await self._ask_shards(lambda _shard, query=query: query)  # type: ignore[misc]
-            answers = [set(a) for a in asked.values()]
+            replies = await self._query_shards(lambda _shard, query=query: query)  # type: ignore[misc]
+            answers = [set(a) for a in replies.values()]
             free += [s for s in page if all(s in answer for answer in answers)]
         return free
 
     async def withhold(self, segments: Iterable[bytes]) -> None:
-        """Have the dedupe index offer these no more, as far as nodes answer."""
+        """Remove segments from the dedupe index on every node that responds."""
         request = ForgetEntries(segments=tuple(segments))
 
         async def forget(node: int) -> None:
@@ -144,7 +144,7 @@ class Sweep:
                     nursery.start_soon(forget, node.node_id)
 
     async def _page(self, node: int) -> bool:
-        """List the next page of a node; tell whether to go on there in this round."""
+        """List a node's next page; return whether to continue with the node in this round."""
         after, after_index = self._cursors.get(node, (b"", 0))
         request = store.ListFragments(
             after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S
@@ -152,7 +152,7 @@ class Sweep:
         try:
             reply, _ = await self._calls.call(node, "store.list", request, timeout_s=ASK_S)
         except CfsError:
-            return False  # from here on in the next round
+            return False  # the next round resumes at this cursor
         self._listed.update(dict.fromkeys(f.segment for f in reply.fragments))
         if reply.end or not reply.fragments:
             self._cursors.pop(node, None)
@@ -161,16 +161,16 @@ class Sweep:
         self._cursors[node] = (last.segment, last.index)
         return True
 
-    async def _ask_shards(
+    async def _query_shards(
         self, query_of: Callable[[int], queries.Candidates | queries.Unreferred]
     ) -> dict[int, tuple[bytes, ...]]:
         answers: dict[int, tuple[bytes, ...]] = {}
 
-        async def ask(shard: int) -> None:
+        async def call_shard(shard: int) -> None:
             group = group_of(ShardId(shard))
             request = Internal(group=group, command=queries.encode(query_of(shard)), read=True)
             reply = await self._shards.call(group, "meta.internal", request, timeout_s=ASK_S)
             answers[shard] = queries.decode_segments(reply.result)
 
-        await run_all(ask, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
+        await run_all(call_shard, range(self._view.map.shard_count), at_once=ASKS_AT_ONCE)
         return answers

@@ -1,6 +1,23 @@
-"""A second site: a cluster of its own that follows this one, or is followed by it.
+"""Asynchronous replication between a primary and a secondary site, each its own cluster.
 
-Look first at `follower` (how a moment travels), then `source` (who gives it) and `takeover`.
-Failback begins in `failback`; `merging` lists its steps and their modules.
-`controls` pauses and throttles replication, and `space` deals with a secondary that is full.
+replication   assembles this package for the root leader
+follower      the secondary's side: fetches recovery points; read this first
+source        the primary's side: serves recovery points and hands over its role
+state         owns the site record and its role transitions
+link          the interface of the connection to the other site
+chunks        copies chunks from the primary
+controls      pauses and throttles replication
+space         frees space at a full secondary
+failover      promotes the secondary site
+failback      returns the primary role to the original site
+merging       the steps of merging the old primary's changes
+merge_plan    decides which changes can be merged
+applications  recognises the files of known applications
+differences   compares directory trees
+copying       creates exact copies of directory entries
+install       installs a group of changes atomically
+set_aside     stores the changes that were not merged
+conflicts     lists those changes
+resolving     applies or discards those changes
+settings      reconciles the sites' settings at failback
 """

@@ -29,8 +29,8 @@ _LOG = re.compile(rb"wal|journal|log|redo|undo|manifest|aof|\d{4}", re.IGNORECAS
 
 
 def application_of(names: Collection[bytes]) -> str:
-    """Name the kind of application directory that has these entries; empty if none is known."""
-    return next((kind for kind, marker in _MARKERS if all(one in names for one in marker)), "")
+    """Return the kind of application directory that has these entries; empty if unknown."""
+    return next((kind for kind, marker in _MARKERS if all(name in names for name in marker)), "")
 
 
 def stem_of(name: bytes) -> bytes:
@@ -49,5 +49,5 @@ def database_files(path: bytes) -> list[bytes]:
 
 
 def may_be_replayed(name: bytes) -> bool:
-    """Tell whether a name looks like a log or a segment that a program finds by listing."""
+    """Return whether a name looks like a log or segment that a program finds by listing."""
     return _LOG.search(name) is not None

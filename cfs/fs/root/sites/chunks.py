@@ -1,7 +1,8 @@
-"""Brings the chunks of another site's pages here, and has the pages say where they lie here.
+"""Copies chunks from the primary site and rewrites extent pages to their local locations.
 
-Sealed bytes travel as they are; both sites have the same volume keys. What the dedupe index here
-knows does not travel. New segments have this site's own form and placement.
+Ciphertext is copied unchanged, because both sites have the same volume keys. Chunks that the local
+dedupe index already has are not transferred. New segments use this site's erasure profile and
+placement.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from cfs.fs.data.fragments import Segment
 from cfs.fs.root.segments.relocator import Packs, Reader, Relocator
 
 BATCH_BYTES = 16 << 20
-"""Sealed bytes on their way at once."""
+"""Maximum bytes of ciphertext in flight."""
 REFS_MAX = 1 << 18
-"""Places remembered; the dedupe index here knows the others."""
+"""Maximum cached chunk locations; the local dedupe index has the others."""
 STAGE_BYTES = 256 << 10
-"""Of records in one entry of a shard's log."""
+"""Maximum bytes of records in one entry of a shard's log."""
 
 Records = list[tuple[bytes, bytes]]
 
@@ -40,113 +41,115 @@ class Metered:
         self._spend = spend
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
-        """See `Reader.read`."""
+        """Read a byte range of a segment under the rate limit."""
         await self._spend(length)
         return await self._reader.read(segment, at, length)
 
 
 class Chunks:
-    """What one pass brings; `records`, and `carried`, the bytes of data, count what travelled.
+    """Copies the chunks of one replication pass; `records` and `carried` (bytes) count them.
 
-    The other site goes on collecting its garbage: chunks of a moment can be gone before they come.
-    Then the page that had them has changed, and comes with the next moment.
+    The primary keeps collecting garbage, so chunks of a recovery point can disappear before they
+    are copied. In that case their page has changed, and it arrives with the next recovery point.
     """
 
-    def __init__(self, there: Relocator, uploader: Packs) -> None:
-        self._there = there
+    def __init__(self, remote: Relocator, uploader: Packs) -> None:
+        self._remote = remote
         self._uploader = uploader
         self._refs: dict[bytes, ChunkRef] = {}
         self._gone: set[bytes] = set()
         self.unreadable: set[bytes] = set()
-        """Keys of pages that come all the same: what is gone of them cannot be read here either."""
+        """Keys of pages that are replicated despite lost chunks, which stay unreadable here."""
         self.lacking: set[bytes] = set()
-        """Keys of pages that were left out, since chunks of them are gone."""
+        """Keys of pages that were omitted because some of their chunks no longer exist."""
         self.carried = self.records = 0
 
     async def settle(self, records: Records) -> Records:
-        """Have pages among these records read from here; what they refer to is durable then.
+        """Store the records' chunks durably, and return the records with local references.
 
-        Pages are left out that refer to what is gone: see `lacking`.
+        Pages whose chunks no longer exist are omitted; see `lacking`.
         """
         if len(self._refs) > REFS_MAX:
             self._refs.clear()
-        tiles: dict[bytes, list[Extent]] = {}
+        extents: dict[bytes, list[Extent]] = {}
         for key, value in records:
-            if value and (place := _page_at(key)) is not None:
-                tiles[key] = []
-                pages.decode_into(tiles[key], place, value)
-        await self._bring(t for of_page in tiles.values() for t in of_page)
+            if value and (offset := _page_at(key)) is not None:
+                extents[key] = []
+                pages.decode_into(extents[key], offset, value)
+        await self._copy(t for of_page in extents.values() for t in of_page)
         self.records += len(records)
         gone = self._gone
         lacking = {
             key
-            for key, page in tiles.items()
+            for key, page in extents.items()
             if key not in self.unreadable and any(t.chunk_id in gone for t in page)
         }
         self.lacking |= lacking
         return [
-            (key, pages.encode([self._moved(t) for t in tiles[key]], since_of(value)))
-            if key in tiles
+            (key, pages.encode([self._moved(t) for t in extents[key]], since_of(value)))
+            if key in extents
             else (key, value)
             for key, value in records
             if key not in lacking
         ]
 
     def forget(self, segments: Iterable[bytes]) -> None:
-        """Store what lies in these segments anew: they are being collected here."""
+        """Drop references to local segments being collected, so their chunks are stored again."""
         gone = set(segments)
         self._uploader.forget(gone)
         self._refs = {c: ref for c, ref in self._refs.items() if ref.segment not in gone}
 
-    def _moved(self, tile: Extent) -> Extent:
-        if tile.kind is not ExtentKind.CHUNK:
-            return tile
-        ref = self._refs.get(tile.chunk_id)
-        if ref is None:  # nothing was ever stored under this name
-            lost = hashlib.blake2b(tile.chunk_id, digest_size=len(tile.segment)).digest()
-            return replace(tile, segment=lost)
+    def _moved(self, extent: Extent) -> Extent:
+        if extent.kind is not ExtentKind.CHUNK:
+            return extent
+        ref = self._refs.get(extent.chunk_id)
+        if ref is None:  # refer to a segment id that never exists
+            lost = hashlib.blake2b(extent.chunk_id, digest_size=len(extent.segment)).digest()
+            return replace(extent, segment=lost)
         return replace(
-            tile, segment=ref.segment, data=ref.data, parity=ref.parity,
+            extent, segment=ref.segment, data=ref.data, parity=ref.parity,
             segment_length=ref.segment_length, at=ref.at, stored=ref.stored,
         )  # fmt: skip
 
-    async def _bring(self, tiles: Iterable[Extent]) -> None:
+    async def _copy(self, extents: Iterable[Extent]) -> None:
         wanted = {
             t.chunk_id: t
-            for t in tiles
+            for t in extents
             if t.kind is ExtentKind.CHUNK
             and t.chunk_id not in self._refs
             and t.chunk_id not in self._gone
         }
-        known = await self._uploader.find(list(wanted))
-        self._refs |= {c: ref for c, ref in known.items() if ref.raw == wanted[c].raw}
+        indexed = await self._uploader.find(list(wanted))
+        self._refs |= {c: ref for c, ref in indexed.items() if ref.raw == wanted[c].raw}
         by_segment: dict[bytes, list[Extent]] = {}
-        for chunk_id, tile in wanted.items():
+        for chunk_id, extent in wanted.items():
             if chunk_id not in self._refs:
-                by_segment.setdefault(tile.segment, []).append(tile)
+                by_segment.setdefault(extent.segment, []).append(extent)
         batch: list[Sealed] = []
         size = 0
         for of_segment in by_segment.values():
             try:
                 batch += await self._fetch(of_segment)
             except (Corrupt, NotFound):
-                self._gone.update(tile.chunk_id for tile in of_segment)
+                self._gone.update(extent.chunk_id for extent in of_segment)
                 continue
-            size += sum(tile.stored for tile in of_segment)
+            size += sum(extent.stored for extent in of_segment)
             if size >= BATCH_BYTES:
                 await self._store(batch)
                 batch, size = [], 0
         if batch:
             await self._store(batch)
 
-    async def _fetch(self, tiles: Sequence[Extent]) -> list[Sealed]:
+    async def _fetch(self, extents: Sequence[Extent]) -> list[Sealed]:
         """Read chunks of one segment at the other site."""
-        one = tiles[0]
-        segment = Segment(one.segment, Profile(one.data, one.parity), one.segment_length)
-        found = await self._there.read(segment, {tile.at for tile in tiles})
-        if {bytes(chunk.chunk_id) for chunk in found} != {tile.chunk_id for tile in tiles}:
-            raise Corrupt(f"segment {one.segment.hex()} of the other site has other chunks")
-        return found
+        first = extents[0]
+        segment = Segment(first.segment, Profile(first.data, first.parity), first.segment_length)
+        chunks = await self._remote.read(segment, {extent.at for extent in extents})
+        if {bytes(chunk.chunk_id) for chunk in chunks} != {extent.chunk_id for extent in extents}:
+            raise Corrupt(
+                f"segment {first.segment.hex()} of the other site does not hold the expected chunks"
+            )
+        return chunks
 
     async def _store(self, batch: Sequence[Sealed]) -> None:
         refs = await self._uploader.pack(batch)
@@ -155,20 +158,20 @@ class Chunks:
 
 
 def batches(records: Records) -> list[Records]:
-    """Cut records into what one entry takes; at least one, for a shard without any change."""
-    made: list[Records] = [[]]
+    """Split records into batches of one log entry; an unchanged shard gets one empty batch."""
+    result: list[Records] = [[]]
     size = 0
     for key, value in records:
         if size >= STAGE_BYTES:
-            made.append([])
+            result.append([])
             size = 0
-        made[-1].append((key, value))
+        result[-1].append((key, value))
         size += len(key) + len(value)
-    return made
+    return result
 
 
 def _page_at(key: bytes) -> int | None:
-    """Give the file offset of a page, of one that snapshots show, too; None: it is none."""
+    """Return the file offset in the key of a live or snapshot page; None for other keys."""
     if key[:1] == b"e":
         return keys.number_at(key, 9)
     return keys.number_at(key, 10) if key[:2] == b"he" else None

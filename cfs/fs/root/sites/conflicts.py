@@ -28,7 +28,7 @@ from cfs.net.tasks import run_all
 
 KEPT_MAX = 1000
 KEPT_BYTES_MAX = 256 << 10
-"""The bounds of a list that travels in one entry of the root group's log."""
+"""The limits of a conflict list, which must fit in one entry of the root group's log."""
 AT_ONCE = 32
 
 Client = Callable[[], AbstractAsyncContextManager[Files]]
@@ -43,19 +43,19 @@ class Conflict(NamedTuple):
 
 
 class Conflicts:
-    """The list, for the root leader."""
+    """Stores and lists failback conflicts on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, resolve: Callable[[str], Awaitable[int]], client: Client
     ) -> None:
-        """`resolve` gives the inode at a path. Raises NotFound."""
+        """`resolve` returns the inode at a path, or raises NotFound."""
         self._replica = replica
         self._resolve = resolve
         self._client = client
         self.table: Table = {admin.SiteConflicts: self._list}
 
     def known(self) -> list[Conflict]:
-        """Return the list of the root group."""
+        """Return the conflicts stored in the root group."""
         try:
             blob = read_secret(self._replica.state, SECRET_CONFLICTS)
         except NotFound:
@@ -63,24 +63,27 @@ class Conflicts:
         return msgspec.msgpack.decode(blob, type=list[Conflict])
 
     async def keep(self, more: Sequence[Conflict]) -> None:
-        """Add to the list of the root group; durable on return."""
-        known = self.known()
-        present = set(known)
-        new = [one for one in dict.fromkeys(more) if one not in present]
+        """Add conflicts to the list in the root group; durable on return."""
+        stored = self.known()
+        present = set(stored)
+        new = [conflict for conflict in dict.fromkeys(more) if conflict not in present]
         if new:
-            blob = msgspec.msgpack.encode(bounded(await self._open(known) + new))
+            blob = msgspec.msgpack.encode(bounded(await self._open(stored) + new))
             await self._replica.propose(commands.PutSecret(name=SECRET_CONFLICTS, blob=blob))
 
     async def of_failback(self, mark: str) -> list[Conflict]:
         """Return the open entries of one failback."""
         async with self._client() as files:
-            return [Conflict(one.path, one.beside) for one in await SetAside(files, mark).entries()]
+            return [
+                Conflict(entry.path, entry.beside)
+                for entry in await SetAside(files, mark).entries()
+            ]
 
     async def _list(self, request: admin.SiteConflicts, _by: str) -> admin.Conflicts:
-        """Answer with one page. A cursor is the name of a failback, a slash and a page number."""
+        """Return one page of conflicts. A cursor has the form FAILBACK/PAGE."""
         entries: list[Entry] = []
         if not request.cursor:
-            earlier = [one for one in self.known() if not one.beside.startswith(AREA + b"/")]
+            earlier = [entry for entry in self.known() if not entry.beside.startswith(AREA + b"/")]
             entries += [
                 Entry(path=path, beside=beside, change="modified", reason="both sites changed it")
                 for path, beside in await self._open(earlier)
@@ -91,27 +94,27 @@ class Conflicts:
                 page, cursor = await _page(files, request.cursor)
             entries += page
         return admin.Conflicts(
-            conflicts=tuple((spelled(one.path), spelled(one.beside)) for one in entries),
+            conflicts=tuple((spelled(entry.path), spelled(entry.beside)) for entry in entries),
             details=tuple(
                 admin.ConflictDetail(
-                    change=one.change, reason=one.reason,
-                    application="" if one.application is None else spelled(one.application),
+                    change=entry.change, reason=entry.reason,
+                    application="" if entry.application is None else spelled(entry.application),
                 )
-                for one in entries
+                for entry in entries
             ),
             cursor=cursor,
         )  # fmt: skip
 
-    async def _open(self, known: Sequence[Conflict]) -> list[Conflict]:
+    async def _open(self, stored: Sequence[Conflict]) -> list[Conflict]:
         """Leave out the conflicts whose `beside` file has been moved or removed."""
         gone: set[Conflict] = set()
 
-        async def look(one: Conflict) -> None:
-            if not await self._exists(one.beside):
-                gone.add(one)
+        async def check(conflict: Conflict) -> None:
+            if not await self._exists(conflict.beside):
+                gone.add(conflict)
 
-        await run_all(look, known, at_once=AT_ONCE)
-        return [one for one in known if one not in gone]
+        await run_all(check, stored, at_once=AT_ONCE)
+        return [conflict for conflict in stored if conflict not in gone]
 
     async def _exists(self, path: bytes) -> bool:
         try:
@@ -124,11 +127,11 @@ class Conflicts:
 def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
     """Return the first conflicts, as many as one entry of the log may carry."""
     kept, size = [], 0
-    for one in conflicts[:KEPT_MAX]:
-        size += len(one.path) + len(one.beside)
+    for conflict in conflicts[:KEPT_MAX]:
+        size += len(conflict.path) + len(conflict.beside)
         if size > KEPT_BYTES_MAX:
             break
-        kept.append(one)
+        kept.append(conflict)
     return kept
 
 

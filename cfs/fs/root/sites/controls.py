@@ -1,4 +1,4 @@
-"""Carries out `cfs site pause`, `resume` and `throttle` on the root leader of either site."""
+"""Implements `cfs site pause`, `resume` and `throttle` on the root leader of either site."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cfs.fs.root.replica import RootReplica
 from cfs.fs.root.sites.follower import Follower
 
 RATE_MIN = 16 << 10
-"""Bytes a second. A lower limit is most likely a number without its unit."""
+"""The lowest rate limit in bytes per second; a lower value probably lacks its unit."""
 
 
 class Controls:
@@ -38,7 +38,7 @@ class Controls:
         site = read_site(replica.state)
         if request.rate and request.rate < RATE_MIN:
             raise Malformed(
-                f"the lowest limit is {amount(RATE_MIN)}/s; cfs site pause stops it all"
+                f"the lowest limit is {amount(RATE_MIN)}/s; to stop replication, run cfs site pause"
             )
         if request.paused is not None and site is None:
             raise Refused(f"{replica.cluster().name} has no other site, so nothing is replicated")

@@ -31,7 +31,7 @@ TEMPORARY = b".cfs-merge-"
 """The prefix of every name that exists only while a failback works on it."""
 
 Reuse = Callable[[bytes, Attr], Awaitable[int]]
-"""Given a path and its file, returns a live inode to link instead of making a copy, or 0."""
+"""Returns, for a path and its file, a live inode to link instead of copying, or 0."""
 
 
 def temporary_name(name: bytes) -> bytes:
@@ -44,10 +44,10 @@ async def create_like(files: Files, wanted: Attr, parent: int, name: bytes) -> i
     if name == ANNEX_PART:
         return (await files.annexes.make(parent)).ino
     mode = stat.S_IFMT(wanted.mode) | (0o777 if wanted.target else 0o700)
-    made, _ = await files.create(
+    created, _ = await files.create(
         parent, name, mode, uid=wanted.uid, gid=wanted.gid, rdev=wanted.rdev, target=wanted.target
     )
-    return made.ino
+    return created.ino
 
 
 async def transfer(source: Files, wanted: Attr, target: Files, ino: int, pace: Pace) -> None:
@@ -62,18 +62,20 @@ async def transfer(source: Files, wanted: Attr, target: Files, ino: int, pace: P
 
 
 async def finish(source: Tree, wanted: Attr, target: Files, ino: int) -> None:
-    """Give a copy the permissions and times of its original."""
+    """Set a copy's permissions and times to those of its original."""
     await set_permissions(target, ino, await permissions_for(source, wanted, target, ino))
     await target.setattr(ino, atime_ns=wanted.atime_ns, mtime_ns=wanted.mtime_ns)
 
 
 async def permissions_for(source: Tree, wanted: Attr, target: Files, ino: int) -> Permissions:
     """Return the permissions of `wanted` for an inode with the same bytes, keeping its S3 ETag."""
-    found = await source.permissions(wanted)
-    if NOTES in found.xattrs:
+    permissions = await source.permissions(wanted)
+    if NOTES in permissions.xattrs:
         await target.client.commit(ino)
-        found.xattrs[NOTES] = rebound(found.xattrs[NOTES], wanted, await target.getattr(ino))
-    return found
+        permissions.xattrs[NOTES] = rebound(
+            permissions.xattrs[NOTES], wanted, await target.getattr(ino)
+        )
+    return permissions
 
 
 async def set_permissions(files: Files, ino: int, wanted: Permissions) -> None:
@@ -94,7 +96,7 @@ async def set_permissions(files: Files, ino: int, wanted: Permissions) -> None:
 async def protect(files: Files, ino: int, wanted: Protection) -> None:
     """Add the chattr attributes, retention and legal hold of `wanted` to an inode.
 
-    Copies get none by themselves: a protected copy could be neither moved nor discarded.
+    Copies get none automatically: a protected copy could be neither moved nor discarded.
     """
     retention, now = files.retention, await files.retention.get(ino)
     if wanted.anchored:
@@ -118,22 +120,24 @@ class Cloner:
 
     async def clone(self, path: bytes, top: Attr, parent: int, name: bytes) -> None:
         """Copy the entry at `path` of the source, and everything below it, to a new name."""
-        made: dict[bytes, tuple[Attr, int]] = {}
+        created: dict[bytes, tuple[Attr, int]] = {}
         async for below, attr in self._source.walk(top, path):
-            place = (parent, name) if below == path else (made[parent_of(below)][1], name_of(below))
+            destination = (
+                (parent, name) if below == path else (created[parent_of(below)][1], name_of(below))
+            )
             if is_directory(attr):
-                made[below] = attr, await create_like(self._files, attr, *place)
+                created[below] = attr, await create_like(self._files, attr, *destination)
             else:
-                await self._file(below, attr, *place)
-        for attr, ino in reversed(made.values()):
+                await self._file(below, attr, *destination)
+        for attr, ino in reversed(created.values()):
             await finish(self._source, attr, self._files, ino)
 
     async def _file(self, path: bytes, attr: Attr, parent: int, name: bytes) -> None:
         files = self._files
-        known = self._copies.get(attr.ino) or (self._reuse and await self._reuse(path, attr))
-        if known:
+        existing = self._copies.get(attr.ino) or (self._reuse and await self._reuse(path, attr))
+        if existing:
             try:
-                await files.link(known, parent, name)
+                await files.link(existing, parent, name)
             except FsError as error:
                 if error.errno != errno.EXDEV:  # no link crosses the boundary of a quota
                     raise
@@ -154,20 +158,20 @@ async def remove(files: Files, parent: int, name: bytes) -> None:
 
 
 async def directory(files: Files, parent: int, name: bytes, mode: int = 0o700) -> int:
-    """Return a directory of root's, creating it without an inherited ACL if it is missing."""
-    found = await WholeEntries(files, None).find(parent, name)
-    if found is not None:
-        return found.ino
+    """Return a root-owned directory, creating it without an inherited ACL if missing."""
+    existing = await WholeEntries(files, None).find(parent, name)
+    if existing is not None:
+        return existing.ino
     partial = temporary_name(name)
     await remove(files, parent, partial)
-    made = await files.mkdir(parent, partial, 0o700)
-    await set_permissions(files, made.ino, Permissions(mode, 0, 0, {}))
+    created = await files.mkdir(parent, partial, 0o700)
+    await set_permissions(files, created.ino, Permissions(mode, 0, 0, {}))
     await files.rename(parent, partial, parent, name)
-    return made.ino
+    return created.ino
 
 
 async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> None:
-    """Create or replace a small file that only root can read. A crash leaves it whole or absent."""
+    """Atomically create or replace a small file that only root can read."""
     partial = temporary_name(name)
     handle, _ = await files.create_file(parent, partial, 0o600, os.O_WRONLY | os.O_TRUNC)
     try:
@@ -179,6 +183,6 @@ async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> N
 
 
 async def read_record(files: Files, attr: Attr) -> bytes:
-    """Read a file of `write_record`."""
+    """Read a file written by `write_record`."""
     async with opened(files, attr.ino) as handle:
         return bytes(await files.read(handle, 0, attr.size))

@@ -76,25 +76,25 @@ class Tree:
 
     async def entries(self, directory: Attr | None, path: bytes) -> dict[bytes, Attr]:
         """List the directory at `path`. Anything that is not a directory has no entries."""
-        found: dict[bytes, Attr] = {}
+        entries: dict[bytes, Attr] = {}
         if directory is None or not is_directory(directory):
-            return found
-        listing = [one async for page in self.files.pages(directory.ino) for one in page]
+            return entries
+        listing = [entry async for page in self.files.pages(directory.ino) for entry in page]
         for listed in listing:
             attr = await self._entries.known(listed)
             if attr is not None:
                 name = ANNEX_PART if listed.name == ANNEX else listed.name
-                found[name] = await self.resolve(attr, path + b"/" + name)
-        return found
+                entries[name] = await self.resolve(attr, path + b"/" + name)
+        return entries
 
     async def find(self, path: bytes) -> Attr | None:
         """Return the entry at a path, or None."""
         attr = await self.files.getattr(self.root)
         for prefix in lineage(path):
-            found = await self.child(attr, name_of(prefix))
-            if found is None:
+            child = await self.child(attr, name_of(prefix))
+            if child is None:
                 return None
-            attr = await self.resolve(found, prefix)
+            attr = await self.resolve(child, prefix)
         return attr
 
     async def child(self, directory: Attr, name: bytes) -> Attr | None:
@@ -145,7 +145,7 @@ class Tree:
 
 
 def is_directory(attr: Attr | None) -> bool:
-    """Tell whether an entry exists and is a directory."""
+    """Return whether an entry exists and is a directory."""
     return attr is not None and stat.S_ISDIR(attr.mode)
 
 
@@ -174,7 +174,7 @@ def lineage(path: bytes) -> Iterator[bytes]:
 
 
 def is_within(path: bytes, tops: set[bytes]) -> bool:
-    """Tell whether a path is one of `tops` or lies below one."""
+    """Return whether a path is one of `tops` or lies below one."""
     return b"" in tops or any(prefix in tops for prefix in lineage(path))
 
 
@@ -184,12 +184,12 @@ def spelled(path: bytes) -> str:
 
 
 def same_data(one: Attr, other: Attr) -> bool:
-    """Tell whether two versions of a file are the same inode with unchanged contents."""
+    """Return whether two versions of a file are the same inode with unchanged contents."""
     return identity(one.ino) == identity(other.ino) and _data(one) == _data(other)
 
 
 async def differs(base: Tree, old: Attr | None, other: Tree, new: Attr | None) -> bool:
-    """Tell whether an entry changed. Link counts and the entries of a directory do not count."""
+    """Return whether an entry changed, ignoring link counts and directory contents."""
     if old is None or new is None:
         return old is not new
     if old.protection != new.protection:
@@ -201,7 +201,7 @@ async def differs(base: Tree, old: Attr | None, other: Tree, new: Attr | None) -
 
 
 async def equal(one: Tree, left: Attr | None, other: Tree, right: Attr | None, pace: Pace) -> bool:
-    """Tell whether two entries have the same type, permissions and bytes."""
+    """Return whether two entries have the same type, permissions and bytes."""
     if left is None or right is None:
         return left is right
     if (left.mode, left.rdev, left.target) != (right.mode, right.rdev, right.target):

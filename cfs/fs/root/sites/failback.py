@@ -45,30 +45,30 @@ from cfs.net.tasks import open_tasks
 
 KIND = "merge"
 PLAN_KIND = "merge-plan"
-"""A kind of its own, so that no leader of an older release takes a dry run for a failback."""
+"""The job kind of a dry run; separate so that an older leader cannot run it as a failback."""
 LOOK_S = 1.0
 TAKE_S = 120.0
 REACH_S = 6.0
-"""Longer than the other site needs for a new leader."""
+"""Timeout for reaching the other site; longer than a leader election there."""
 
 
 class Spec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The spec of both jobs."""
+    """The options of a failback or of its dry run."""
 
     ask: bool = False
-    """The other site does the work."""
+    """Whether the job delegates the work to the other site."""
     no_merge: bool = False
     independent: tuple[str, ...] = ()
 
     @property
     def options(self) -> Options:
-        """The same choices, for `merge_plan`."""
+        """The merge options in the form that `merge_plan` takes."""
         paths = frozenset(path.rstrip("/").encode() for path in self.independent)
         return Options(merge=not self.no_merge, independent=paths)
 
 
 class Failback:
-    """The jobs, for the root leader."""
+    """Runs the failback job and its dry run on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, connect: Connect, snapshots: Snapshots, jobs: Jobs,
@@ -80,7 +80,7 @@ class Failback:
         self._connect = connect
         self._snapshots = snapshots
         self._jobs = jobs
-        self._standing = standing
+        self._site_state = standing
         self._client = client
         self._conflicts = conflicts
         self._settings = settings
@@ -93,25 +93,25 @@ class Failback:
             check=self._check,
         )  # fmt: skip
         self.table: Table = {admin.SiteFailback: self._begin}
-        self.handlers: dict[str, Handler] = {"site.give": self._give}
+        self.handlers: dict[str, Handler] = {"site.give": self._handle_remote_request}
 
-    # --- asked for
+    # --- requests
 
     def _check(self, _spec: dict[str, Any]) -> None:
-        """Raise Refused where nothing is to be given back."""
-        name, known = self._replica.cluster().name, self._standing.known
-        if known is None:
-            raise Refused(f"{name} has no other site, so there is nothing to bring back")
+        """Raise Refused if there is nothing to fail back."""
+        name, site = self._replica.cluster().name, self._site_state.known
+        if site is None:
+            raise Refused(f"{name} has no other site, so there is nothing to fail back")
         try:
             first = not read_secret(self._replica.state, SECRET_FOLLOWS)
-        except NotFound:  # this cluster was not made to follow another one
+        except NotFound:  # this cluster was not created as a secondary
             first = True
-        writes = known.role == SiteRole.WRITES
-        if first == writes and not known.common and known.role != SiteRole.ASIDE:
-            writer, other = (name, known.peer) if writes else (known.peer, name)
+        is_primary = site.role == SiteRole.WRITES
+        if first == is_primary and not site.common and site.role != SiteRole.ASIDE:
+            primary, other = (name, site.peer) if is_primary else (site.peer, name)
             raise Refused(
-                f"nothing is to be brought back: {writer} writes, as at first, and {other} "
-                f"follows; cfs failover {other} changes that"
+                f"there is nothing to fail back: {primary} is the original primary and "
+                f"{other} is its secondary; to swap the roles, run cfs failover {other}"
             )
 
     async def _begin(self, request: admin.SiteFailback, by: str) -> admin.JobId:
@@ -120,8 +120,8 @@ class Failback:
 
     async def _start(self, by: str, spec: Spec, rate: int | None, *, dry_run: bool) -> int:
         """Start the job, or resume the unfinished one with its own options; return its number."""
-        known, kind = self._standing.known, PLAN_KIND if dry_run else KIND
-        writes = known is not None and known.role == SiteRole.WRITES
+        site, kind = self._site_state.known, PLAN_KIND if dry_run else KIND
+        is_primary = site is not None and site.role == SiteRole.WRITES
         for path in spec.independent:
             if not path.startswith("/") or path == "/" or {".", ".."} & set(path.split("/")):
                 raise Refused(
@@ -132,7 +132,7 @@ class Failback:
             begun = msgspec.convert(job.spec, Spec)
             other = spec.options not in (Options(), begun.options)
             # A job that asks the other site is obsolete once this site is the primary.
-            if dry_run or (writes and begun.ask) or (other and job.state == JobState.FAILED):
+            if dry_run or (is_primary and begun.ask) or (other and job.state == JobState.FAILED):
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
                 continue
             if other:
@@ -144,31 +144,33 @@ class Failback:
                 await self._jobs.control(job.number, state=JobState.RUNNING, rate=rate)
             return job.number
         self._check({})
-        there = await self._reach(known)
-        aside = known is not None and known.role == SiteRole.ASIDE
-        if not writes and not there.safe_failback and (aside or dry_run):
+        remote = await self._reach(site)
+        diverged = site is not None and site.role == SiteRole.ASIDE
+        if not is_primary and not remote.safe_failback and (diverged or dry_run):
             raise Refused(
-                f"{there.name} runs an older release, whose failback can overwrite its own "
-                f"changes and has no dry run: upgrade {there.name} first"
+                f"{remote.name} runs an older release, whose failback can overwrite its own "
+                f"changes and has no dry run: upgrade {remote.name} first"
             )
-        spec = msgspec.structs.replace(spec, ask=not writes)
+        spec = msgspec.structs.replace(spec, ask=not is_primary)
         return await self._jobs.start(kind, msgspec.to_builtins(spec), started_by=by, rate=rate)
 
-    async def _reach(self, known: SiteRecord | None) -> Site:
-        """Raise Refused when the other site does not answer: a job would only wait for it."""
+    async def _reach(self, site: SiteRecord | None) -> Site:
+        """Return the other site's state. Raises Refused if it is unreachable."""
         try:
             async with self._connect() as link:
-                there: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
+                remote: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
         except CfsError as error:
-            peer = known.peer if known is not None else "the other site"
+            peer = site.peer if site is not None else "the other site"
             raise Refused(
-                f"{peer} cannot be asked from here ({error}): run this again when both sites are "
-                "up and reach each other"
+                f"{peer} is unreachable ({error}): run this again when both sites are "
+                "up and connected"
             ) from error
-        return there
+        return remote
 
-    async def _give(self, context: Context, request: GiveBack, _payload: Any) -> GivenBack:
-        """Do for the other site what an administrator asked for there."""
+    async def _handle_remote_request(
+        self, context: Context, request: GiveBack, _payload: Any
+    ) -> GivenBack:
+        """Start or report on a failback that an administrator requested at the other site."""
         await self._replica.read()
         spec = Spec(no_merge=request.no_merge, independent=request.independent)
         number = request.job or await self._start(
@@ -180,158 +182,169 @@ class Failback:
             plan=job.result if request.dry_run else {},
         )  # fmt: skip
 
-    # --- carried out
+    # --- execution
 
     async def run(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Merge, make the other site the secondary, and then hand the primary role to it."""
         spec, name = msgspec.convert(job.spec, Spec), self._replica.cluster().name
         async with self._connect() as link:
             if spec.ask:
-                given = GivenBack(job=0, state=JobState.RUNNING)
-                while (known := self._standing.known) and known.role != SiteRole.WRITES:
-                    if known.role == SiteRole.ASIDE:
-                        context.cursor = mark_of(name, known.term).encode()
-                    given = await self._ask(link, job, given.job, context)
+                reply = GivenBack(job=0, state=JobState.RUNNING)
+                while (site := self._site_state.known) and site.role != SiteRole.WRITES:
+                    if site.role == SiteRole.ASIDE:
+                        context.cursor = mark_of(name, site.term).encode()
+                    reply = await self._poll_remote(link, job, reply.job, context)
                     await trio.sleep(LOOK_S)
                 return await self._result(name, link.map.name, context)
-            there: Site = await link.ask("site.state", GetSite())
-            known = self._standing.known
-            if known is not None and known.role == SiteRole.WRITES:
-                there = await self._prepare(link, there, known, spec, context)
-            if there.role != SiteRole.WRITES:  # else the answer to this was lost
-                context.message = f"{there.name} takes its role back"
+            remote: Site = await link.ask("site.state", GetSite())
+            site = self._site_state.known
+            if site is not None and site.role == SiteRole.WRITES:
+                remote = await self._prepare(link, remote, site, spec, context)
+            if remote.role != SiteRole.WRITES:  # otherwise this is a retry after a lost reply
+                context.message = f"promoting {remote.name} to primary"
                 conflicts = tuple(self._conflicts.known())
                 await link.ask("site.take", TakeBack(conflicts=conflicts), timeout_s=TAKE_S)
-        return await self._result(there.name, name, context)
+        return await self._result(remote.name, name, context)
 
     async def plan(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Report what a failback would do now, and change nothing."""
         spec = msgspec.convert(job.spec, Spec)
         async with self._connect() as link:
             if spec.ask:
-                given = await self._ask(link, job, 0, context)
-                while given.state != JobState.DONE:
+                reply = await self._poll_remote(link, job, 0, context)
+                while reply.state != JobState.DONE:
                     await trio.sleep(LOOK_S)
-                    given = await self._ask(link, job, given.job, context)
-                return given.plan
-            there: Site = await link.ask("site.state", GetSite())
-            known = self._standing.known
-            _require_stopped(there)
-            if known is None or there.role != SiteRole.ASIDE:
-                return _report(there.name, Plan(spec.options), None)
-            settings = await self._reconcile(link, there, known, merge=not spec.no_merge)
-            async with self._merging(link, there, known, context) as merging:
+                    reply = await self._poll_remote(link, job, reply.job, context)
+                return reply.plan
+            remote: Site = await link.ask("site.state", GetSite())
+            site = self._site_state.known
+            _require_stopped(remote)
+            if site is None or remote.role != SiteRole.ASIDE:
+                return _report(remote.name, Plan(spec.options), None)
+            settings = await self._reconcile(link, remote, site, merge=not spec.no_merge)
+            async with self._merging(link, remote, site, context) as merging:
                 plan = await merging.plan(spec.options)
-        return _report(there.name, plan, settings)
+        return _report(remote.name, plan, settings)
 
-    async def _ask(self, link: Link, job: Job, number: int, context: JobContext) -> GivenBack:
-        """Ask about the other site's job `number`, or have it start one. Raises Refused."""
+    async def _poll_remote(
+        self, link: Link, job: Job, number: int, context: JobContext
+    ) -> GivenBack:
+        """Poll the other site's job `number`, or start one there if it is 0. Raises Refused."""
         spec = msgspec.convert(job.spec, Spec)
         request = GiveBack(
             job=number, dry_run=job.kind == PLAN_KIND, no_merge=spec.no_merge,
             independent=spec.independent, rate=job.rate,
         )  # fmt: skip
-        given: GivenBack = await link.ask("site.give", request)
-        if given.state in (JobState.FAILED, JobState.CANCELLED):
-            raise Refused(f"{link.map.name} did not end it: {given.error or given.state}")
-        context.message = f"{link.map.name}: {given.message}"
-        return given
+        reply: GivenBack = await link.ask("site.give", request)
+        if reply.state in (JobState.FAILED, JobState.CANCELLED):
+            raise Refused(
+                f"the job at {link.map.name} did not finish: {reply.error or reply.state}"
+            )
+        context.message = f"{link.map.name}: {reply.message}"
+        return reply
 
     async def _prepare(
-        self, link: Link, there: Site, known: SiteRecord, spec: Spec, context: JobContext
+        self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> Site:
-        """Merge what the other site kept, and wait until it has everything that is here."""
-        _require_stopped(there)
-        if known.common:
-            context.cursor = mark_of(there.name, known.term).encode()
-        if there.role == SiteRole.ASIDE:
-            await self._merge(link, there, known, spec, context)
-            await self._take_keys(link)  # made there after the last common moment
-            await link.ask("site.follow", FollowAgain(term=known.term))
-        known = self._standing.known or known
-        if known.common:  # its snapshot stays until an administrator deletes it
+        """Merge the old primary's changes, and wait until it has caught up with this site."""
+        _require_stopped(remote)
+        if site.common:
+            context.cursor = mark_of(remote.name, site.term).encode()
+        if remote.role == SiteRole.ASIDE:
+            await self._merge(link, remote, site, spec, context)
+            await self._take_keys(link)  # keys created there after the sites diverged
+            await link.ask("site.follow", FollowAgain(term=site.term))
+        site = self._site_state.known or site
+        if site.common:  # its snapshot stays until an administrator deletes it
             async with self._client() as files:
-                await SetAside(files, mark_of(there.name, known.term)).remove_if_empty()
-            await self._standing.change(known, msgspec.structs.replace(known, common=0))
-        context.message = f"waiting until {there.name} has everything"
-        there = await link.ask("site.state", GetSite())
-        while not there.moment:
+                await SetAside(files, mark_of(remote.name, site.term)).remove_if_empty()
+            await self._site_state.change(site, msgspec.structs.replace(site, common=0))
+        context.message = f"waiting for {remote.name} to catch up"
+        remote = await link.ask("site.state", GetSite())
+        while not remote.moment:
             await trio.sleep(LOOK_S)
-            there = await link.ask("site.state", GetSite())
-        return there
+            remote = await link.ask("site.state", GetSite())
+        return remote
 
     async def _merge(
-        self, link: Link, there: Site, known: SiteRecord, spec: Spec, context: JobContext
+        self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> None:
-        mark = mark_of(there.name, known.term)
-        keeper = Keeper(snapshot_names(mark, self._replica.cluster().name), self._slot, self._take)
-        reconcile = partial(self._reconcile, link, there, known)
+        mark = mark_of(remote.name, site.term)
+        snapshot_access = Keeper(
+            snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
+        )
+        reconcile = partial(self._reconcile, link, remote, site)
         settings = await reconcile(merge=not spec.no_merge)
         await reconcile(merge=False, commit=True)  # revocations do not wait for the files
-        async with self._merging(link, there, known, context) as merging:
-            await merging.run(spec.options, keeper, settings.listed)
+        async with self._merging(link, remote, site, context) as merging:
+            await merging.run(spec.options, snapshot_access, settings.listed)
         await self._conflicts.keep(bounded(await self._conflicts.of_failback(mark)))
         await reconcile(merge=not spec.no_merge, commit=True)
 
     @asynccontextmanager
     async def _merging(
-        self, link: Link, there: Site, known: SiteRecord, context: JobContext
+        self, link: Link, remote: Site, site: SiteRecord, context: JobContext
     ) -> AsyncIterator[Merging]:
         def note(message: str) -> None:
             context.message = message
 
         async with self._client() as here, open_tasks() as nursery:
             yield Merging(
-                there=await link.client(nursery), here=here, slot=self._common(known).epoch % SLOTS,
-                mark=mark_of(there.name, known.term), note=note, pace=context.pace,
+                there=await link.client(nursery), here=here, slot=self._common(site).epoch % SLOTS,
+                mark=mark_of(remote.name, site.term), note=note, pace=context.pace,
                 took=context.advance,
             )  # fmt: skip
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
-        self, link: Link, there: Site, known: SiteRecord, *, merge: bool, commit: bool = False
+        self, link: Link, remote: Site, site: SiteRecord, *, merge: bool, commit: bool = False
     ) -> Outcome:
         return await self._settings.reconcile(
-            link, there, term=known.term, promoted_ms=self._common(known).created_ms, merge=merge,
+            link, remote, term=site.term, promoted_ms=self._common(site).created_ms, merge=merge,
             commit=commit,
         )  # fmt: skip
 
-    def _common(self, known: SiteRecord) -> Snapshot:
-        for one in snapshots.ready(self._replica.state):
-            if one.epoch == known.common:
-                return one
-        raise Refused("the last common moment is not kept here: copy by hand what is wanted")
+    def _common(self, site: SiteRecord) -> Snapshot:
+        for snapshot in snapshots.ready(self._replica.state):
+            if snapshot.epoch == site.common:
+                return snapshot
+        raise Refused(
+            "the last common snapshot no longer exists here: copy the files that you need by hand"
+        )
 
     def _slot(self, name: str) -> int:
         kept = snapshots.ready(self._replica.state)
-        return next((one.epoch % SLOTS for one in kept if one.name == name), 0)
+        return next((snapshot.epoch % SLOTS for snapshot in kept if snapshot.name == name), 0)
 
     async def _take(self, name: str, top: int) -> int:
         return (await self._snapshots.take(name, scope=top, path="/")).epoch % SLOTS
 
     async def _result(self, primary: str, promoted: str, context: JobContext) -> dict[str, Any]:
         mark = context.cursor.decode()  # empty if there was nothing to merge
-        found = await self._conflicts.of_failback(mark) if mark else []
+        conflicts = await self._conflicts.of_failback(mark) if mark else []
         return {
             "site": primary,
-            "conflicts": [(spelled(one.path), spelled(one.beside)) for one in bounded(found)],
-            "conflict_count": len(found),
+            "conflicts": [
+                (spelled(conflict.path), spelled(conflict.beside))
+                for conflict in bounded(conflicts)
+            ],
+            "conflict_count": len(conflicts),
             "snapshots": list(snapshot_names(mark, promoted)) if mark else [],
         }
 
 
-def _require_stopped(there: Site) -> None:
-    if there.role == SiteRole.WRITES:
-        raise Unavailable(f"{there.name} has not heard yet that this site writes")
+def _require_stopped(remote: Site) -> None:
+    if remote.role == SiteRole.WRITES:
+        raise Unavailable(f"{remote.name} has not learned of the failover yet")
 
 
 def _report(site: str, plan: Plan, settings: Outcome | None) -> dict[str, Any]:
     """Describe a plan as the result of a job: all counts, and as many changes as fit."""
-    aside = [(one.path, SETTING, one.reason) for one in settings.listed] if settings else []
+    aside = [(item.path, SETTING, item.reason) for item in settings.listed] if settings else []
     merged: list[tuple[bytes, str, str]] = []
     for unit in plan.units:
         (aside if unit.reason else merged).extend(
-            (one.path, one.kind, unit.reason) for one in worth_listing(unit.changes)
+            (item.path, item.kind, unit.reason) for item in worth_listing(unit.changes)
         )
     rows, size = [], 0
     for path, change, reason in (*aside, *merged):

@@ -1,18 +1,19 @@
-"""Follows the site that writes: moment after moment, each whole before it is seen.
+"""The secondary's side of replication: fetches recovery points and publishes each atomically.
 
-One pass: the other site marks a moment in all its shards; what changed in each since the last one
-comes over and is staged in the same shard here, after its chunks were stored; when all is there the
-root group says so, and from then on the moment will be shown, whoever leads; readers wait while the
-shards go over to it.
+In one pass, the primary marks a recovery point in all its shards. Each shard's changes since the
+previous point are transferred and, after their chunks are stored, staged in the same shard here.
+When everything is staged, the root group records that, and from then on any leader will publish the
+recovery point. Readers wait while the shards switch to it.
 
-A pass that was interrupted leaves what it staged: of a shard that was through, the next one brings
-only what changed since (`_staged`). So it is when data was collected at the other site before it
-could come: whatever had it has changed, and comes with the next moment.
+An interrupted pass keeps its staged records, so for a finished shard the next pass fetches only
+newer changes (`_staged`). The same applies when the primary collects data before it is copied: the
+records that referred to it have changed, and arrive with the next recovery point.
 
-Until a moment is shown no garbage is condemned: nothing seen refers to what was stored for it.
+No garbage is condemned until the recovery point is published, because no visible record refers to
+its new data yet.
 
-A site that runs out of space gives up what it staged, so that garbage is collected, and tries again
-at growing intervals; see also `space`. A pause cancels the pass, and keeps what it staged.
+A site that runs out of space discards its staged records, so that garbage is collected, and retries
+at growing intervals; see also `space`. A pause cancels the pass and keeps the staged records.
 """
 
 from __future__ import annotations
@@ -75,14 +76,14 @@ LOOK_S = 0.5
 WATCH_S = 2.0
 """How often a pass asks the primary whether it has paused or throttled replication."""
 KEEP_OPEN_S = 30.0
-"""How often the primary is told to keep a stream of records open while their data is copied."""
+"""Interval of the keepalives that hold a record stream open while its data is copied."""
 FULL_RETRY_S = 5.0
 FULL_RETRY_S_MAX = 300.0
 """A full site waits twice as long after each attempt; garbage is collected meanwhile."""
 COMMAND_S = 30.0
 TRIES = 5
 PATIENCE_S = 100.0
-"""Less than the other site keeps a stream that nobody asks of."""
+"""How long a step is retried; shorter than the primary's timeout for an idle stream."""
 T = TypeVar("T")
 
 
@@ -91,7 +92,7 @@ class Paused(Refused):
 
 
 class Follower:
-    """The root leader's agent of a site that follows."""
+    """Replicates from the primary site; runs on the secondary's root leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards, vault: Vault,
@@ -99,13 +100,14 @@ class Follower:
         standing: Standing, room: Callable[[], int | None],
         raise_level: Callable[[], Awaitable[object]] | None = None,
     ) -> None:  # fmt: skip
-        """`invite` makes an invitation to this site; `room`: see `_fits`.
+        """Create the follower.
 
-        `raise_level` does what `cfs admin upgrade finish` does.
+        `invite` creates an invitation to this site, `room` returns its data capacity (see `_fits`),
+        and `raise_level` runs `cfs admin upgrade finish`.
         """
         self._raise_level = raise_level
-        self._standing = standing
-        self._room = room
+        self._site_state = standing
+        self._capacity = room
         self._all = all_shards
         self._replica = replica
         self._shards = shards
@@ -115,47 +117,47 @@ class Follower:
         self._worker = worker
         self._invite = invite
         self.busy = False
-        """What is stored now is referred to later: no garbage is to be condemned."""
-        self._passing = trio.Lock()
-        """Held by whoever brings a moment here, or takes over."""
+        """Whether garbage collection must wait because copied data is not referenced yet."""
+        self._pass_lock = trio.Lock()
+        """The lock held during a replication pass or a failover."""
         self._pass = trio.CancelScope()
         self._base = 0, 0
-        """Term and moment that this site had when it staged something."""
+        """The site term and recovery point on which the staged records are based."""
         self._staged: dict[int, int] = {}
-        """By shard: the moment up to which everything is staged."""
+        """The recovery point up to which each shard is completely staged."""
         self._lacking: dict[int, set[bytes]] = {}
-        """By shard: keys of pages whose data was gone at the other site."""
+        """The keys of pages whose data no longer existed at the primary, by shard."""
 
         self._number = 0
-        """Of the pass."""
+        """The number of the current replication pass."""
         self._unreadable: dict[int, set[bytes]] = {}
-        """By shard: keys of pages whose data the other site cannot read itself."""
+        """The keys of pages whose data the primary itself cannot read, by shard."""
         self._retry_s = FULL_RETRY_S
         """While this site is full: the interval between attempts."""
         self._woken = False
         self._deciding = trio.Lock()
-        """Held from the last check for a pause until the decision to show a moment is logged."""
+        """The lock held from the last pause check until the decision to publish is logged."""
         self._pace: Pace | None = None
-        """Outlasts a pass, so that the next one makes up for a burst."""
+        """The rate limiter, kept across passes so that the next one makes up for a burst."""
         self._urgent = False
-        """The pass is the last one of a failover."""
+        """Whether the current pass is the final one of a failover."""
 
     def wake(self) -> None:
         """Begin the next pass now."""
         self._woken = True
 
     async def settle(self) -> None:
-        """Return once a pause that was just recorded is in force: nothing new is shown later."""
+        """Wait until a new pause has taken effect, so that nothing is published afterwards."""
         async with self._deciding:
             pass
-        known = self._standing.known
+        site = self._site_state.known
         with trio.move_on_after(COMMAND_S):
-            while known is not None and known.showing:
+            while site is not None and site.showing:
                 await trio.sleep(LOOK_S)
-                known = self._standing.known
+                site = self._site_state.known
 
     async def begin(self) -> None:
-        """Follow from the start, in a cluster that was made for it."""
+        """Initialise the site record of a cluster that was created as a secondary."""
         state = self._replica.state
         while is_new(state):
             try:
@@ -166,39 +168,39 @@ class Follower:
                 await self._replica.require().rise(levels.SITES)
                 await self._replica.propose(commands.SetLevel(level=levels.SITES))
                 record = SiteRecord(role=SiteRole.FOLLOWS, peer=peer)
-                await self._standing.change(None, record)
+                await self._site_state.change(None, record)
             except Retryable:
                 await trio.sleep(RETRY_S)
 
     @asynccontextmanager
     async def undisturbed(self) -> AsyncIterator[None]:
-        """Let no moment come meanwhile; one on its way is given up."""
+        """Cancel the current replication pass and block new ones for the duration of a block."""
         self._pass.cancel()
-        async with self._passing:
+        async with self._pass_lock:
             yield
 
     async def run(self) -> None:
-        """Follow until cancelled."""
-        self.busy = True  # until it is known that nothing is half-way
+        """Replicate from the primary until cancelled."""
+        self.busy = True  # until it is clear that no pass is unfinished
         self._staged.clear()  # another leader may have staged something since
         self._lacking.clear()
         try:
             await self._follow()
         finally:
-            self.busy = self._standing.observed.full = False
+            self.busy = self._site_state.observed.full = False
             self._report("")
 
     async def _follow(self) -> None:
         while True:
-            if not self._follows():  # what it keeps is merged first
+            if not self._is_secondary():  # a diverged site waits for the failback
                 self.busy = False
                 await trio.sleep(LOOK_S)
                 continue
             failed = self._woken = False
             try:
                 with trio.CancelScope() as self._pass:
-                    await self._look_over()
-                failed = self._pass.cancelled_caught  # perhaps half-way through showing a moment
+                    await self._run_pass()
+                failed = self._pass.cancelled_caught  # possibly while publishing
                 self._report("")
             except Paused:
                 self._report("")
@@ -211,66 +213,66 @@ class Follower:
                     await self._wait_for_space()
                 continue
             except CfsError as error:
-                self._standing.observed.peer = None
+                self._site_state.observed.peer = None
                 self._report(str(error))
                 _LOG.info("site_pass_failed", error=str(error))
-                failed = not isinstance(error, Refused | Corrupt)  # those last
+                failed = not isinstance(error, Refused | Corrupt)  # those errors persist
             self._worker.state = "idle"
             await self._pause(trio.current_time(), failed=failed)
 
     def _report(self, trouble: str) -> None:
-        """Show why replication makes no progress, at both sites; empty: it does."""
-        self._worker.last_error = self._standing.observed.trouble = trouble
+        """Report to both sites why replication is stalled; an empty string clears the report."""
+        self._worker.last_error = self._site_state.observed.trouble = trouble
 
     def _has_copy(self) -> bool:
-        known = self._standing.known
-        return known is not None and bool(known.moment)
+        site = self._site_state.known
+        return site is not None and bool(site.moment)
 
     def _has_progress(self) -> bool:
-        """Tell whether an interrupted pass has stored something that the next one can use."""
-        known = self._standing.known
-        return known is not None and self._base == (known.term, known.moment)
+        """Return whether an interrupted pass has stored data that the next one can reuse."""
+        site = self._site_state.known
+        return site is not None and self._base == (site.term, site.moment)
 
     def _check_pause(self) -> None:
         """Raise Paused if either site has paused replication."""
-        state = self._standing.replication()
+        state = self._site_state.replication()
         if state is not None and state.paused_at:
             where = " and ".join(state.paused_at)
             raise Paused(f"replication is paused at {where}; cfs site resume continues it")
 
-    async def _look_over(self) -> None:
-        async with self._passing:
-            if self._follows():
+    async def _run_pass(self) -> None:
+        async with self._pass_lock:
+            if self._is_secondary():
                 await self.finish()
         async with self._connect() as link:
-            there = await self._hear(link)
+            remote = await self._fetch_peer_state(link)
             self._check_pause()
-            if not there.can_call:  # for the day when it follows
+            if not remote.can_call:  # the primary needs a link to this site after a failover
                 invitation = await self._invite()
                 await link.ask("site.introduce", Introduce(invitation=invitation))
             await self._match_level(link)
             async with open_tasks() as nursery:
-                nursery.start_soon(self._listen, link)
-                await self.pass_over(link, there)
+                nursery.start_soon(self._watch_peer, link)
+                await self.pass_over(link, remote)
                 nursery.cancel_scope.cancel()
 
-    async def _hear(self, link: Link) -> Site:
-        there: Site = await link.ask("site.state", GetSite())
-        self._standing.observed.peer = there
-        return there
+    async def _fetch_peer_state(self, link: Link) -> Site:
+        remote: Site = await link.ask("site.state", GetSite())
+        self._site_state.observed.peer = remote
+        return remote
 
-    async def _listen(self, link: Link) -> None:
+    async def _watch_peer(self, link: Link) -> None:
         """Learn of the primary's pause and rate limit during a long pass."""
         while True:
             await trio.sleep(WATCH_S)
             with suppress(CfsError):  # the pass meets and reports the same error
-                await self._hear(link)
+                await self._fetch_peer_state(link)
 
     # --- out of space
 
     async def _wait_for_space(self) -> None:
         """Report that this site is full, free what can be freed, and wait for the next attempt."""
-        observed = self._standing.observed
+        observed = self._site_state.observed
         again = observed.full  # the first time, collecting garbage may be enough
         self._retry_s = min(2 * self._retry_s, FULL_RETRY_S_MAX) if again else FULL_RETRY_S
         observed.full = True
@@ -278,15 +280,15 @@ class Follower:
         self._worker.state = "full"
         _LOG.warning("site_full", retry_s=self._retry_s)
         until, fitted = trio.current_time() + self._retry_s, None
-        while trio.current_time() < until and not self._woken and self._follows():
+        while trio.current_time() < until and not self._woken and self._is_secondary():
             try:
-                async with self._passing:
+                async with self._pass_lock:
                     await self.finish()
                     if self.busy:
                         await self._unstage()
                     self._check_pause()
                     async with self._connect() as link:
-                        fits = await space.stored_bytes(link) <= (self._room() or 0)
+                        fits = await space.stored_bytes(link) <= (self._capacity() or 0)
                         freed = again and fits and not fitted and await self._evict(link)
                 if freed or (fits and fitted is False):
                     self._retry_s = FULL_RETRY_S
@@ -297,20 +299,20 @@ class Follower:
             await trio.sleep(FULL_RETRY_S)
 
     async def _evict(self, link: Link) -> bool:
-        """Release data that the primary has deleted, if allowed; tell whether there was any."""
-        known = self._known()
-        if not known.moment or not space.may_evict(self._replica):
+        """Release data that the primary has deleted, if allowed; return whether there was any."""
+        site = self._require_secondary()
+        if not site.moment or not space.may_evict(self._replica):
             return False
         self.busy = True
-        taken = await self._take(link, known)
+        point = await self._request_point(link, site)
         before = read_replication(self._replica.state).evicted_moment
-        await self._replica.propose(commands.SetReplication(evicted_moment=known.moment))
+        await self._replica.propose(commands.SetReplication(evicted_moment=site.moment))
         released = await space.evict(
-            link, self._shards, shard_count=taken.shard_count, mark=taken.number,
-            since=known.moment, number=self._begin_pass(),
+            link, self._shards, shard_count=point.shard_count, mark=point.number,
+            since=site.moment, number=self._begin_pass(),
         )  # fmt: skip
         if released:
-            text = f"out of space: released the data of files that {known.peer} has deleted"
+            text = f"out of space: released the data of files that {site.peer} has deleted"
             await self._replica.propose(commands.NoteEvent(kind="site", text=text))
         else:
             await self._replica.propose(commands.SetReplication(evicted_moment=before))
@@ -318,7 +320,7 @@ class Follower:
         return bool(released)
 
     async def _unstage(self) -> None:
-        """Give up everything that is staged, so that garbage can be collected."""
+        """Discard all staged records, so that garbage can be collected."""
         self._base = 0, 0
         await self._all.repeat(
             shard_commands.Unstage(number=self._begin_pass()), timeout_s=COMMAND_S
@@ -332,18 +334,20 @@ class Follower:
 
         Once it holds data, giving up the way back to older software is the operator's decision.
         """
-        known, wanted = self._known(), levels.of_records(link.map.level)
-        is_empty = not known.moment and known.term == 1
+        site, wanted = self._require_secondary(), levels.of_records(link.map.level)
+        is_empty = not site.moment and site.term == 1
         if not is_empty or not self._replica.require().level < wanted == levels.newest():
             return
         if self._raise_level is not None:
             try:
                 await self._raise_level()
-            except Refused as error:  # as a rule, a node that is still starting
-                raise Unavailable(f"{link.map.name} is at level {wanted}; {error}") from error
+            except Refused as error:  # usually a node that is still starting
+                raise Unavailable(
+                    f"{link.map.name} is at feature level {wanted}; {error}"
+                ) from error
 
     async def _pause(self, began: float, *, failed: bool) -> None:
-        """Wait for the next pass, by the period that is set by then."""
+        """Wait for the next pass, honouring changes of the replication period meanwhile."""
         while True:
             period_s = RETRY_S if failed else read_settings(self._replica.state).site_period_s
             left_s = began + period_s - trio.current_time()
@@ -351,127 +355,133 @@ class Follower:
                 return
             await trio.sleep(min(left_s, LOOK_S))
 
-    async def pass_over(self, link: Link, there: Site) -> None:
-        """Bring the next moment here and show it."""
-        async with self._passing:
-            if not self._follows():  # it took over meanwhile
+    async def pass_over(self, link: Link, remote: Site) -> None:
+        """Check both sites' roles, then fetch and publish the next recovery point."""
+        async with self._pass_lock:
+            if not self._is_secondary():  # this site was promoted meanwhile
                 return
-            known = self._known()
-            if there.role != SiteRole.WRITES:
+            site = self._require_secondary()
+            if remote.role != SiteRole.WRITES:
                 name = self._replica.cluster().name
                 raise Refused(
-                    f"neither {there.name} nor {name} writes: a change of roles was interrupted; "
-                    "run cfs failover again, for whichever is to write"
+                    f"neither {remote.name} nor {name} is the primary, because a "
+                    "failover was interrupted: run cfs failover again for the site "
+                    "that should be primary"
                 )
-            if known.handed not in (0, there.moment):
-                await self._standing.change(known, msgspec.structs.replace(
-                    known, role=SiteRole.ASIDE, term=there.term, handed=0
+            if site.handed not in (0, remote.moment):
+                await self._site_state.change(site, msgspec.structs.replace(
+                    site, role=SiteRole.ASIDE, term=remote.term, handed=0
                 ))  # fmt: skip
                 raise Refused(
-                    f"{there.name} went on without what this site had handed over: run cfs "
-                    f"failback at {there.name}"
+                    f"{remote.name} was promoted without this site's last changes: run "
+                    f"cfs failback at {remote.name}"
                 )
-            if there.term > known.term:  # a takeover that was undone: the next one is to count more
-                newer = msgspec.structs.replace(known, term=there.term)
-                known = await self._standing.change(known, newer)
+            if remote.term > site.term:  # A failover was undone; the next one needs a higher term.
+                newer = msgspec.structs.replace(site, term=remote.term)
+                site = await self._site_state.change(site, newer)
             await self.bring(link, None)
 
     async def bring(self, link: Link, given: Moment | None) -> SiteRecord:
-        """Bring the next moment here, or the one given, for whom nothing disturbs.
+        """Fetch and publish the next recovery point, or the `given` one. Needs the pass lock.
 
-        A given moment is the last of a primary that has stopped for a failover. Writers wait for
-        it, so neither a pause nor the rate limit holds it up.
+        A given recovery point is the last one of a primary that has stopped for a failover. Writers
+        wait for it, so neither a pause nor the rate limit delays it.
         """
         self._urgent = given is not None
-        self.busy = True  # as long as something is staged and not shown
+        self.busy = True  # while records are staged but not published
         await self.finish()
         if not self._urgent:
             self._check_pause()
         self._begin_pass()
-        await self._garbage_rests()
-        known = self._known()
-        asked_ms = self._replica.now_ms()
-        await self._fits(link, known)  # before the other site marks anything for us
-        taken = given or await self._take(link, known)
+        await self._wait_for_collector()
+        site = self._require_secondary()
+        requested_ms = self._replica.now_ms()
+        await self._fits(link, site)  # before the primary marks a recovery point
+        point = given or await self._request_point(link, site)
         await self._keys(link)
-        came = await self._stage_all(link, taken, known)
+        copied = await self._stage_all(link, point, site)
         if any(self._lacking.values()):
-            raise Unavailable("some data was collected while it was on its way: the next moment "
-                              "brings what took its place")  # fmt: skip
+            raise Unavailable(
+                "some data was garbage-collected during the transfer: the next recovery "
+                "point replaces it"
+            )
         async with self._deciding:
             if not self._urgent:
                 self._check_pause()
-            await self._standing.change(known, msgspec.structs.replace(
-                known, showing=taken.number, moment_ms=asked_ms, handed=0
+            await self._site_state.change(site, msgspec.structs.replace(
+                site, showing=point.number, moment_ms=requested_ms, handed=0
             ))  # fmt: skip
-        await self._mirror(taken)
-        shown = await self.finish()
-        self.busy = self._standing.observed.full = False
-        _LOG.info("moment_shown", number=taken.number, records=came.records, data=came.carried)
+        await self._mirror(point)
+        published = await self.finish()
+        self.busy = self._site_state.observed.full = False
+        _LOG.info("moment_shown", number=point.number, records=copied.records, data=copied.carried)
         self._worker.progress = (
-            f"{came.records} records and {came.carried} bytes of data came with the last moment"
+            f"the last recovery point brought {copied.records} records and {copied.carried} "
+            "bytes of data"
         )
-        return shown
+        return published
 
     def _begin_pass(self) -> int:
-        """Give what is sent to the shards from now on a number; see `mirror_commands`.
+        """Return a new pass number, which fences older shard commands; see `mirror_commands`.
 
-        What a leader that is gone has sent, or a pass that was given up, may be on its way still.
+        Commands of a former leader or of an abandoned pass may still be in flight.
         """
         self._number = max(self._number, self._replica.require().term << 32) + 1
         return self._number
 
-    def _follows(self) -> bool:
-        known = read_site(self._replica.state)
-        return known is not None and known.role == SiteRole.FOLLOWS
+    def _is_secondary(self) -> bool:
+        site = read_site(self._replica.state)
+        return site is not None and site.role == SiteRole.FOLLOWS
 
-    def _known(self) -> SiteRecord:
-        known = self._standing.known
-        if known is None or known.role != SiteRole.FOLLOWS:
-            raise Refused("this site follows no other")
-        return known
+    def _require_secondary(self) -> SiteRecord:
+        site = self._site_state.known
+        if site is None or site.role != SiteRole.FOLLOWS:
+            raise Refused("this site is not a secondary")
+        return site
 
-    async def _fits(self, link: Link, known: SiteRecord) -> None:
-        """Raise Refused for a moment that this site cannot have, saying what to do."""
-        here, there = self._replica.cluster(), link.map
-        if there.shard_count != here.shard_count:
+    async def _fits(self, link: Link, site: SiteRecord) -> None:
+        """Raise Refused if this site's shard count, feature level or capacity does not fit."""
+        local, remote = self._replica.cluster(), link.map
+        if remote.shard_count != local.shard_count:
             raise Refused(
-                f"{there.name} has {there.shard_count} shards, {here.name} {here.shard_count}: "
-                f"make {here.name} anew with an invitation of {there.name}"
+                f"{remote.name} has {remote.shard_count} shards, {local.name} "
+                f"{local.shard_count}: recreate {local.name} with an invitation from "
+                f"{remote.name}"
             )
         level = self._replica.require().level
-        if levels.of_records(there.level) > level:
+        if levels.of_records(remote.level) > level:
             raise Refused(
-                f"{there.name} is at level {there.level}, {here.name} at {level}: upgrade every "
-                f"node of {here.name}, then run cfs admin upgrade finish there"
+                f"{remote.name} is at feature level {remote.level}, {local.name} at "
+                f"{level}: upgrade every node of {local.name}, then run cfs admin "
+                "upgrade finish there"
             )
-        room = None if known.moment else self._room()
-        if room is None:
+        capacity = None if site.moment else self._capacity()
+        if capacity is None:
             return
         needed = await space.stored_bytes(link)
-        if needed > room:
+        if needed > capacity:
             raise Refused(
-                f"{there.name} has {amount(needed)} of data, and {here.name} has room for "
-                f"{amount(room)}: add storage nodes or disks to {here.name}"
+                f"{remote.name} has {amount(needed)} of data, and {local.name} has space "
+                f"for {amount(capacity)}: add storage nodes or disks to {local.name}"
             )
 
-    async def _take(self, link: Link, known: SiteRecord) -> Moment:
+    async def _request_point(self, link: Link, site: SiteRecord) -> Moment:
         self._worker.state = "asking"
-        request = TakeMoment(shown=known.moment)
-        taken: Moment = await link.ask("site.moment", request, timeout_s=30)
-        return taken
+        request = TakeMoment(shown=site.moment)
+        point: Moment = await link.ask("site.moment", request, timeout_s=30)
+        return point
 
     async def _keys(self, link: Link) -> None:
-        """Have every volume key that the other site has, and its keys and buckets of S3."""
+        """Copy the primary's volume keys, S3 keys and bucket settings."""
         reply = await self.take_volume_keys(link)
         state = self._replica.state
         if reply.access is not None and reply.access != s3.read_access(self._vault, state):
             await s3.write_access(self._vault, self._replica, reply.access)
 
     async def take_volume_keys(self, link: Link) -> root.GetVolumeKeysReply:
-        """Have every volume key that the other site has.
+        """Copy the other site's volume keys that this site lacks.
 
-        A version is one key at both: only one of two sites makes new ones at a time.
+        A version means the same key at both sites, because only one site creates keys at a time.
         """
         reply: root.GetVolumeKeysReply = await link.ask(
             "root.keys", root.GetVolumeKeys(access=True)
@@ -481,36 +491,36 @@ class Follower:
             if version in reply.keys:
                 blob = self._vault.wrap_volume_key(version, reply.keys[version])
             else:
-                blob = self._vault.new_volume_key(version)  # it was retired there: nothing needs it
+                blob = self._vault.new_volume_key(version)  # a placeholder for a retired key
             await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
         return reply
 
-    async def _garbage_rests(self) -> None:
-        """Wait until no round is about to delete what a pass might refer to."""
+    async def _wait_for_collector(self) -> None:
+        """Wait until no garbage round is condemning segments that a pass might refer to."""
         while any(  # noqa: ASYNC110 - the root group's state
             r.phase in (Phase.CONDEMNING, Phase.WITHDRAWING)
             for r in rounds.read_rounds(self._replica.state)
         ):
             await trio.sleep(0.1)
 
-    # --- bringing
+    # --- staging
 
-    async def _stage_all(self, link: Link, taken: Moment, known: SiteRecord) -> Chunks:
+    async def _stage_all(self, link: Link, point: Moment, site: SiteRecord) -> Chunks:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
         _, uploader, ready = self._data
         await ready()
         reader = Metered(link.fragments, self._spend)
-        there = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))
-        chunks = Chunks(there, uploader)
-        if self._base != (known.term, known.moment):  # what was staged is gone
-            self._base = known.term, known.moment
+        remote_relocator = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))
+        chunks = Chunks(remote_relocator, uploader)
+        if self._base != (site.term, site.moment):  # the staged records are obsolete
+            self._base = site.term, site.moment
             self._staged.clear()
             self._lacking.clear()
         for shard in range(count):
             self._worker.progress = f"shard {shard + 1} of {count}"
-            if self._staged.get(shard) != taken.number:
-                await self._stage_shard(link, shard, taken.number, known.moment, chunks)
+            if self._staged.get(shard) != point.number:
+                await self._stage_shard(link, shard, point.number, site.moment, chunks)
         return chunks
 
     def _rate(self) -> int:
@@ -518,17 +528,17 @@ class Follower:
         if self._urgent:
             return 0
         self._check_pause()
-        return rate_limit(self._replica.state, self._standing.observed)
+        return rate_limit(self._replica.state, self._site_state.observed)
 
     async def _spend(self, count: int) -> None:
         self._pace = self._pace or Pace(self._rate, lambda: False)
         await self._pace.spend(count)
-        self._standing.observed.received_bytes += count
+        self._site_state.observed.received_bytes += count
 
     async def _stage_shard(
         self, link: Link, shard: int, number: int, since: int, chunks: Chunks
     ) -> None:
-        """Stage what a shard had at a moment: what changed since the last one staged, or shown."""
+        """Stage a shard's changes since its last staged or published recovery point."""
         group = group_of(ShardId(shard))
         begun, lacking = self._staged.get(shard), set(self._lacking.get(shard, ()))
         stream = await link.export(group, number, begun or since)
@@ -540,7 +550,7 @@ class Follower:
             await repeat(self._shards, group, command, timeout_s=COMMAND_S)
         chunks.lacking, chunks.unreadable = set(), self._unreadable.setdefault(shard, set())
         async with _kept_open(stream):
-            while (piece := await self._patiently(stream.next)) is not None:
+            while (piece := await self._with_retries(stream.next)) is not None:
                 await self._spend(len(piece))
                 records = [
                     (key, b"" if value == GONE else value[1:]) for key, value in records_of(piece)
@@ -550,9 +560,9 @@ class Follower:
                 anew = False
         if lacking:
             self._staged.pop(shard, None)
-            self._unreadable[shard] |= lacking  # the next pass comes without
-            raise Corrupt("data of some files cannot be read at the other site: cfs admin scrub "
-                          "there names them")  # fmt: skip
+            self._unreadable[shard] |= lacking  # the next pass skips their data
+            raise Corrupt("the data of some files cannot be read at the other site: run cfs admin "
+            "scrub there to list them")  # fmt: skip
         self._staged[shard], self._lacking[shard] = number, chunks.lacking
 
     async def _stage(
@@ -560,7 +570,7 @@ class Follower:
     ) -> None:
         """Store the data of some records, and stage them."""
         for _ in range(TRIES):
-            settled = await self._patiently(partial(chunks.settle, records))
+            settled = await self._with_retries(partial(chunks.settle, records))
             try:
                 for batch in batches(settled):
                     command = shard_commands.Stage(
@@ -572,10 +582,10 @@ class Follower:
                 chunks.forget(error.detail.get("segments", ()))
             else:
                 return
-        raise Unavailable("chunks are collected as fast as they come: try again")
+        raise Unavailable("copied chunks keep being garbage-collected: try again")
 
-    async def _patiently(self, act: Callable[[], Awaitable[T]]) -> T:
-        """Do a part of a pass; do it again for a while when the other site is out of reach."""
+    async def _with_retries(self, act: Callable[[], Awaitable[T]]) -> T:
+        """Run one step of a pass, retrying for a while if the primary is unreachable."""
         limit = trio.current_time() + PATIENCE_S
         while True:
             try:
@@ -589,36 +599,37 @@ class Follower:
                 self._report("")
                 return done
 
-    async def _mirror(self, taken: Moment) -> None:
+    async def _mirror(self, point: Moment) -> None:
         await self._replica.propose(
             commands.Mirror(
-                records=taken.records, next_snapshot=taken.next_snapshot,
-                quota_version=taken.quota_version, quota_base=taken.quota_base,
+                records=point.records, next_snapshot=point.next_snapshot,
+                quota_version=point.quota_version, quota_base=point.quota_base,
             )
         )  # fmt: skip
 
-    # --- showing
+    # --- publishing
 
     async def finish(self) -> SiteRecord:
-        """Show the moment that is all here, if there is one.
+        """Publish the completely staged recovery point, if there is one.
 
-        Where that fails readers wait for the next time: some of it may be seen.
+        After a failure, readers stay blocked until the next attempt, because the switch may be
+        partial.
         """
-        known = self._known()
-        if not known.showing:
-            return known
+        site = self._require_secondary()
+        if not site.showing:
+            return site
         self._worker.state = "showing"
-        async with self._standing.switching():
-            await self._all.stage(known.showing, Stage.HIDE, timeout_s=COMMAND_S)
+        async with self._site_state.switching():
+            await self._all.stage(site.showing, Stage.HIDE, timeout_s=COMMAND_S)
             command = shard_commands.Show(number=self._begin_pass())
             await self._all.repeat(command, timeout_s=COMMAND_S)
-        shown = msgspec.structs.replace(
-            known, moment=known.showing, showing=0, arrived_ms=self._replica.now_ms()
+        published = msgspec.structs.replace(
+            site, moment=site.showing, showing=0, arrived_ms=self._replica.now_ms()
         )
-        await self._standing.change(known, shown)
+        await self._site_state.change(site, published)
         with trio.CancelScope(shield=True), suppress(CfsError):
-            await self._all.stage(known.showing, Stage.SEEN, timeout_s=COMMAND_S)
-        return shown
+            await self._all.stage(site.showing, Stage.SEEN, timeout_s=COMMAND_S)
+        return published
 
 
 @asynccontextmanager

@@ -1,13 +1,13 @@
-"""Puts a group of changes into the live tree, all of them or none, while people work there.
+"""Installs a group of changes in the live tree, all or none, while it is in use.
 
 1. Every new version is built under a temporary name beside its place.
 2. The files concerned are locked, and the group is compared with the snapshot that it was planned
    on. A lock that a program holds, or any difference, ends the attempt.
 3. Each new version changes places with the old one in a single rename. No live file is ever
    written to, and no old version is removed yet.
-4. The group is compared again. If somebody changed it during step 3, the renames are undone,
+4. The group is compared again. If a program changed it during step 3, the renames are undone,
    unless that change was already made to a new version.
-5. Whatever now has a temporary name is removed, provided that nobody has changed it.
+5. Whatever now has a temporary name is removed, provided that it is unchanged.
 
 A journal file makes this recoverable. Its name is the hash of the first path and the phase,
 `building`, `swapping`, `undone` or `installed`; it holds the list of `Step` as msgpack. The client
@@ -51,7 +51,7 @@ from cfs.fs.root.sites.merge_plan import AREA
 _LOG = structlog.get_logger()
 
 LOCKS_MAX = 256
-"""Files that are locked for one group. Each costs several round trips."""
+"""Maximum number of files locked for one group. Each costs several round trips."""
 LOCK_OWNER = 1
 REFUSALS = frozenset({
     errno.EPERM, errno.EACCES, errno.EDQUOT, errno.EEXIST, errno.ENOENT, errno.ENOTDIR,
@@ -69,7 +69,7 @@ class Step(msgspec.Struct, array_like=True):
     ino: int
     """The directory of the entry. For a change of permissions, the inode itself."""
     permissions: tuple[Permissions, Permissions] | None = None
-    """Before and after, if only they change."""
+    """The permissions before and after, if nothing else changes."""
     before: bytes = b""
     """The fingerprint of the old version; empty if there is none."""
     after: bytes = b""
@@ -110,14 +110,14 @@ class Installer:
         self._adjusted: set[bytes] = set()
 
     def has_installed(self, path: bytes) -> bool:
-        """Tell whether the change of a path is in the live tree, from this or an earlier run."""
+        """Return whether a path's change is in the live tree, from this or an earlier run."""
         return path in self._adjusted or is_within(path, self._replaced)
 
     async def recover(self) -> None:
         """Finish or undo whatever an interrupted run left half done."""
         files = self._files
-        found = await self._live.entries(await files.getattr(self._journals), b"")
-        for name, attr in sorted(found.items()):
+        journals = await self._live.entries(await files.getattr(self._journals), b"")
+        for name, attr in sorted(journals.items()):
             if name.startswith(copying.TEMPORARY):
                 continue
             journal, _, phase = name.partition(b".")
@@ -131,7 +131,7 @@ class Installer:
         self, wanted: Sequence[Change], *, base: Tree, source: Tree, watched: Watched,
         reuse: copying.Reuse | None = None,
     ) -> str:  # fmt: skip
-        """Make the paths of `wanted` what they are in `source`, if they still are as in `base`.
+        """Replace the `wanted` paths with their `source` versions if they still match `base`.
 
         Parents must come before their children. Returns an empty string if the changes are
         installed, and otherwise the reason why they are not.
@@ -178,21 +178,21 @@ class Installer:
                 continue
             old, new = await base.find(path), await source.find(path)
             in_place = old is not None and new is not None and _keeps_inode(change, old, new)
-            found = await self._live.find(path if in_place else parent_of(path))
-            if found is None:
+            target = await self._live.find(path if in_place else parent_of(path))
+            if target is None:
                 raise _Obstacle(f"the directory of {spelled(path)} no longer exists")
             if name_of(path) == ANNEX_PART:  # it cannot be renamed: its entries are the steps
                 if new is not None and await self._live.find(path) is None:
-                    await copying.create_like(self._files, new, found.ino, ANNEX_PART)
+                    await copying.create_like(self._files, new, target.ino, ANNEX_PART)
                 continue
-            await _require_unprotected(base, path, old, found, in_place=in_place)
+            await _require_unprotected(base, path, old, target, in_place=in_place)
             if in_place and old is not None and new is not None:
-                after = await copying.permissions_for(source, new, self._files, found.ino)
-                steps.append(Step(path, found.ino, (await base.permissions(old), after)))
+                after = await copying.permissions_for(source, new, self._files, target.ino)
+                steps.append(Step(path, target.ino, (await base.permissions(old), after)))
             elif old is not None and identity(old.project) == identity(old.ino):
                 raise _Obstacle(f"the directory {spelled(path)} has a quota, which would be lost")
             else:
-                steps.append(Step(path, found.ino, before=await base.fingerprint(old)))
+                steps.append(Step(path, target.ino, before=await base.fingerprint(old)))
                 replaced.add(path)
         return steps
 
@@ -204,7 +204,7 @@ class Installer:
                 await cloner.clone(step.path, new, step.ino, step.temporary)
         await self._files.sync()
         for step in _swaps(steps):
-            built = await self._look(step, step.temporary)
+            built = await self._lookup(step, step.temporary)
             step.built = 0 if built is None else built.ino
             step.after = await self._live.fingerprint(built)
 
@@ -233,16 +233,20 @@ class Installer:
 
     async def _lockable(self, steps: list[Step]) -> dict[int, bytes]:
         """Find the lock files beside the changes, then both versions of every changed file."""
-        found: list[tuple[bytes, Attr | None]] = []
+        candidates: list[tuple[bytes, Attr | None]] = []
         for ino, path in {step.ino: parent_of(step.path) for step in _swaps(steps)}.items():
-            if path:  # a lock file in the root directory says nothing about its neighbours
+            if path:  # a lock file in the root directory says nothing about its siblings
                 beside = await self._live.entries(await self._files.getattr(ino), path)
-                found += [(path + b"/" + n, a) for n, a in beside.items() if b"lock" in n.lower()]
+                candidates += [
+                    (path + b"/" + n, a) for n, a in beside.items() if b"lock" in n.lower()
+                ]
         for step in _swaps(steps)[:LOCKS_MAX]:
             database = database_files(step.path)[0]
-            found.append((database, await self._look(step, name_of(database))))
-            found += [(step.path, await self._look(step, n)) for n in (step.name, step.temporary)]
-        return {a.ino: path for path, a in found if a is not None and stat.S_ISREG(a.mode)}
+            candidates.append((database, await self._lookup(step, name_of(database))))
+            candidates += [
+                (step.path, await self._lookup(step, n)) for n in (step.name, step.temporary)
+            ]
+        return {a.ino: path for path, a in candidates if a is not None and stat.S_ISREG(a.mode)}
 
     # --- swapping
 
@@ -263,7 +267,7 @@ class Installer:
             await self._files.rename(step.ino, source, step.ino, target, flags)
 
     async def _shift(self, ino: int, old: Permissions, new: Permissions) -> None:
-        """Change permissions from `old` to `new`, except those that somebody else has changed."""
+        """Change permissions from `old` to `new`, except those that a user has changed since."""
         now = await self._live.permissions(await self._files.getattr(ino))
 
         def pick(present: _T, before: _T, after: _T) -> _T:
@@ -282,7 +286,7 @@ class Installer:
         await copying.set_permissions(self._files, ino, wanted)
 
     async def _verify(self, steps: list[Step], base: Tree, watched: Watched) -> None:
-        """Raise _Obstacle if somebody worked on the old versions during the swap."""
+        """Raise _Obstacle if a program changed the old versions during the swap."""
         adopted = False
         for step in _swaps(steps):
             if await self._fingerprint(step, step.temporary) != step.before:
@@ -299,13 +303,13 @@ class Installer:
             ours = path in replaced or name_of(path).startswith(copying.TEMPORARY)
             return not ours and watched.relevant(path)
 
-        async with aclosing(changes(base, self._live, watched.tops, relevant)) as found:
-            async for change in found:
+        async with aclosing(changes(base, self._live, watched.tops, relevant)) as differences:
+            async for change in differences:
                 if change.path not in expected and name_of(change.path) != ANNEX_PART:
                     raise _Obstacle(_changed(change.path))
 
     async def _is_swapped(self, steps: list[Step]) -> bool:
-        """Tell whether every step was taken, and every old version is as it was planned on."""
+        """Return whether every step was taken and every old version is unchanged."""
         for step in steps:
             if step.permissions is not None:
                 attr = await self._entries.attr(step.ino)
@@ -316,13 +320,13 @@ class Installer:
         return True
 
     async def _undo(self, steps: list[Step]) -> None:
-        """Swap back. A new version that somebody has changed keeps its name."""
+        """Undo the swaps. A new version that a program has changed keeps its name."""
         for step in reversed(steps):
             try:
                 if step.permissions is not None:
                     await self._shift(step.ino, *reversed(step.permissions))
                     continue
-                out = await self._look(step, step.temporary)
+                out = await self._lookup(step, step.temporary)
                 waiting = out is not None and out.ino == step.built
                 if not waiting and await self._fingerprint(step, step.name) == step.after:
                     await self._exchange(step, incoming=out is not None, outgoing=bool(step.built))
@@ -358,17 +362,19 @@ class Installer:
     async def _clear(self, step: Step, *, complete: bool) -> None:
         files, doomed = self._files, copying.temporary_name(step.temporary)
         await copying.remove(files, step.ino, doomed)
-        found = await self._fingerprint(step, step.temporary)
-        if found and complete and found not in (step.before, step.after):
+        fingerprint = await self._fingerprint(step, step.temporary)
+        if fingerprint and complete and fingerprint not in (step.before, step.after):
             await self._rescue(step, step.temporary)
-        elif found:  # under another name, so that a half-removed tree is not taken for new work
+        elif (
+            fingerprint
+        ):  # under another name, so that a half-removed tree is not taken for new work
             await files.rename(step.ino, step.temporary, step.ino, doomed)
             await copying.remove(files, step.ino, doomed)
 
     async def _rescue(self, step: Step, temporary: bytes) -> None:
-        """Give a version that must stay its old name, or a visible name beside that."""
+        """Rename a version that must be kept to its old name, or to a visible variant of it."""
         name, number = step.name, 0
-        while await self._look(step, name) is not None:
+        while await self._lookup(step, name) is not None:
             number += 1
             name = step.name[:200] + b".before-failback-%d" % number
         await self._files.rename(step.ino, temporary, step.ino, name, RENAME_NOREPLACE)
@@ -386,17 +392,17 @@ class Installer:
         await self._files.rename(directory, journal + b"." + old, directory, journal + b"." + new)
         return new
 
-    async def _look(self, step: Step, name: bytes) -> Attr | None:
+    async def _lookup(self, step: Step, name: bytes) -> Attr | None:
         return await self._entries.find(step.ino, name)
 
     async def _fingerprint(self, step: Step, name: bytes) -> bytes:
-        return await self._live.fingerprint(await self._look(step, name))
+        return await self._live.fingerprint(await self._lookup(step, name))
 
 
 async def _require_unprotected(
     base: Tree, path: bytes, old: Attr | None, target: Attr, *, in_place: bool
 ) -> None:
-    """Refuse early what the shards would refuse halfway, when temporary names cannot go either."""
+    """Refuse protected files early; a later refusal would also strand the temporary names."""
     if target.protection is not None and target.protection.flagged:
         raise _Obstacle(f"{spelled(path if in_place else parent_of(path))} is protected by chattr")
     if old is not None and not in_place:
@@ -410,7 +416,7 @@ def _swaps(steps: list[Step]) -> list[Step]:
 
 
 def _keeps_inode(change: Change, old: Attr, new: Attr) -> bool:
-    """Tell whether a change is one of permissions that can be made on the live inode."""
+    """Return whether a change affects only permissions and can be made on the live inode."""
     if is_directory(old) and is_directory(new):
         return True
     if change.old is None or change.new is None:

@@ -1,4 +1,4 @@
-"""The way to the other site, as this package sees it; `cfs.fs.node.site_link` makes one."""
+"""The interface of the connection to the other site; `cfs.fs.node.site_link` implements it."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from cfs.fs.root.segments import relocator
 
 
 class Incoming(Protocol):
-    """Records on their way; see `cfs.fs.meta.state.moment`."""
+    """A stream of exported records from the other site; see `cfs.fs.meta.state.moment`."""
 
     @property
     def whole(self) -> bool:
-        """Tell whether that is all the group held."""
+        """Whether the stream is a full export rather than an incremental one."""
         ...
 
     async def next(self) -> bytes | None:
-        """Give the next piece, at least one; None: that was all.
+        """Return the next piece of the stream, which has at least one, or None at its end.
 
-        Raises the error tree; what raises Retryable may be asked again, and nothing is missing.
+        Raises CfsError. After a Retryable error the call can be repeated without losing records.
         """
         ...
 
     async def keep_open(self) -> None:
-        """Tell the other site that the stream is still wanted. Raises the error tree."""
+        """Send a keepalive for the stream to the other site. Raises CfsError."""
         ...
 
 
@@ -40,49 +40,49 @@ class Link(Protocol):
 
     @property
     def map(self) -> ClusterMap:
-        """Its cluster map."""
+        """The other site's cluster map."""
         ...
 
     @property
     def fragments(self) -> relocator.Reader:
-        """Reads its segments."""
+        """The reader of the other site's segments."""
         ...
 
     async def ask(self, method: str, request: Any, *, timeout_s: float = 15.0) -> Any:
-        """Ask its root leader. Raises the error tree."""
+        """Call the other site's root leader. Raises CfsError."""
         ...
 
     async def client(self, nursery: trio.Nursery) -> Files:
-        """Give a client of it that reads, for as long as the nursery is there."""
+        """Return a read-only client of the other site, which lives as long as the nursery."""
         ...
 
     async def export(self, group: int, mark: int, since: int) -> Incoming:
-        """Begin to read what a group held at a mark, as far as it changed since an earlier one.
+        """Start streaming a group's records at `mark` that have changed since the mark `since`.
 
-        Raises NotFound when the mark was forgotten.
+        Raises NotFound if the mark has been discarded.
         """
         ...
 
 
 Connect = Callable[[], AbstractAsyncContextManager[Link]]
-"""Raises NotFound when nobody told this site of another."""
+"""Opens a link to the other site. Raises NotFound if none is configured."""
 
 
 class Links(Protocol):
-    """Makes links for a root leader."""
+    """Manages a root leader's credentials for, and connections to, the other site."""
 
     async def enrol(self, replica: RootReplica, token: str) -> None:
-        """Become a member of the other site, and have the root group keep the way there."""
+        """Enrol with the other site and store the credentials in the root group."""
         ...
 
     def known(self, state: Reader) -> bool:
-        """Tell whether there is a way to another site."""
+        """Return whether credentials for another site are stored."""
         ...
 
     async def forget(self, replica: RootReplica) -> None:
-        """Have no way to another site any more."""
+        """Delete the credentials for the other site."""
         ...
 
     def connect(self, replica: RootReplica) -> AbstractAsyncContextManager[Link]:
-        """Connect to it."""
+        """Connect to the other site."""
         ...

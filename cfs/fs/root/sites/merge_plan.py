@@ -71,7 +71,7 @@ class Unit:
     tops: list[bytes]
     """The paths at which the unit begins, including names that a program might create next."""
     changes: list[Change]
-    """Parents come first."""
+    """The unit's changes, with parents before their children."""
     reason: str = ""
     """Why the changes are set aside; empty if they can be merged."""
 
@@ -100,7 +100,7 @@ class Plan:
     directories: dict[bytes, _Directory] = field(default_factory=dict)
 
     def key_of(self, path: bytes) -> bytes:
-        """Name the unit of a path, before units are joined."""
+        """Return the key of a path's unit, before units are joined."""
         root = self.directories.get(b"")
         if not path:
             return b""
@@ -129,8 +129,8 @@ class Plan:
     def application_at(self, path: bytes) -> bytes | None:
         """Return the outermost known application directory that is or contains a path."""
         for prefix in (b"", *lineage(path)):
-            known = self.directories.get(prefix)
-            if known is not None and known.application:
+            directory = self.directories.get(prefix)
+            if directory is not None and directory.application:
                 return prefix
         return None
 
@@ -176,10 +176,10 @@ class _Survey:
     async def run(self) -> None:
         tops = [await tree.find(b"") for tree in self._trees]
         waiting: list[tuple[bytes, list[Attr | None]]] = [(b"", tops)]
-        way: list[tuple[bytes, _Directory]] = []
+        stack: list[tuple[bytes, _Directory]] = []
         while waiting:
             path, versions = waiting.pop()
-            del way[path.count(b"/") :]
+            del stack[path.count(b"/") :]
             if any(map(is_directory, versions)):
                 listings = [
                     await tree.entries(attr, path)
@@ -188,18 +188,18 @@ class _Survey:
                 names = set[bytes]().union(*listings)
                 if not path:
                     self.root_names = names
-                way.append((path, _describe(versions, names)))
+                stack.append((path, _describe(versions, names)))
                 waiting += [
                     (path + b"/" + name, [listing.get(name) for listing in listings])
                     for name in sorted(names, reverse=True)
                 ]
             if await self._compare(path, versions):
-                self.plan.directories.update(way)
+                self.plan.directories.update(stack)
                 if any(attr is not None and not is_directory(attr) for attr in versions):
                     self.plan.directories[parent_of(path)].files_changed = True
 
     async def _compare(self, path: bytes, versions: list[Attr | None]) -> bool:
-        """Record how each site changed a path, and tell whether either did."""
+        """Record how each site changed a path, and return whether either did."""
         (common, old_primary, promoted), (base, there, here) = self._trees, versions
         plan, changed = self.plan, False
         plan.entry_count += there is not None
@@ -219,12 +219,12 @@ class _Survey:
 
 
 def _describe(versions: list[Attr | None], names: Collection[bytes]) -> _Directory:
-    found = [attr for attr in versions if attr is not None]
+    existing = [attr for attr in versions if attr is not None]
     return _Directory(
-        owners={attr.uid for attr in found},
+        owners={attr.uid for attr in existing},
         application=application_of(names),
-        at_both_sites=all(map(is_directory, [*found, *versions[1:]])),
-        sticky=all(attr.mode & stat.S_ISVTX for attr in found),
+        at_both_sites=all(map(is_directory, [*existing, *versions[1:]])),
+        sticky=all(attr.mode & stat.S_ISVTX for attr in existing),
     )
 
 
@@ -244,10 +244,10 @@ class _Joined:
         self._leader[self.find(one)] = self.find(other)
 
     def members(self) -> dict[bytes, set[bytes]]:
-        found: dict[bytes, set[bytes]] = defaultdict(set)
+        sets: dict[bytes, set[bytes]] = defaultdict(set)
         for key in list(self._leader):
-            found[self.find(key)].add(key)
-        return found
+            sets[self.find(key)].add(key)
+        return sets
 
 
 def _divide(
@@ -271,15 +271,15 @@ def _divide(
     for name in survey.root_names:
         stems[b"/" + stem_of(name)].update(database_files(b"/" + name))
     members, units = joined.members(), []
-    for leader, found in changes.items():
+    for leader, unit_changes in changes.items():
         tops = sorted({top for key in members[leader] for top in stems.get(key, {key})})
-        unit = Unit(members[leader], tops, found)
+        unit = Unit(members[leader], tops, unit_changes)
         if not plan.options.merge:
             unit.reason = NO_MERGE
         elif leader in obstacles:
             unit.reason = f"the promoted site changed {spelled(obstacles[leader])}"
         else:
-            unit.reason = _doubt_in_root(found, contested)
+            unit.reason = _doubt_in_root(unit_changes, contested)
         units.append(unit)
     return units
 

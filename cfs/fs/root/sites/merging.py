@@ -1,4 +1,4 @@
-"""Brings the changes of the old primary to the promoted site, without altering what that committed.
+"""Merges the old primary's changes into the promoted site without altering its own changes.
 
 1. The promoted site's tree is kept as a snapshot.
 2. Both trees are compared with the last common snapshot, and divided into units (`merge_plan`).
@@ -53,8 +53,11 @@ from cfs.fs.root.sites.set_aside import (
 from cfs.net.tasks import run_all
 
 COPIED_ENTRIES_MAX = 5000
-"""A tree up to this size is copied whole. A copy of a larger one would cost an inode and quota for
-every unchanged file, so its unchanged parts are links into the last common snapshot."""
+"""A tree with at most this many entries is copied completely.
+
+A copy of a larger one would cost an inode and quota for every unchanged file, so its unchanged
+parts are links into the last common snapshot.
+"""
 AT_ONCE = 8
 
 
@@ -69,7 +72,7 @@ class Keeper(NamedTuple):
 
 
 class Merging:
-    """One merge."""
+    """One merge of the old primary's tree into the promoted site."""
 
     def __init__(
         self, *, there: Files, here: Files, slot: int, mark: str, note: Callable[[str], None],
@@ -77,7 +80,7 @@ class Merging:
     ) -> None:  # fmt: skip
         """`there` is the old primary, `here` the promoted site, `slot` their common snapshot.
 
-        `note` is told what the merge is doing, and `took` how many entries it has copied.
+        `note` receives progress messages, and `took` the number of entries copied.
         """
         self._there, self._here = there, here
         self._old_primary, self._live = Tree(there), Tree(here)
@@ -99,14 +102,18 @@ class Merging:
             options=options, pace=self._pace,
         )  # fmt: skip
 
-    async def run(self, options: Options, keeper: Keeper, settings: Sequence[Entry] = ()) -> None:
+    async def run(
+        self, options: Options, snapshots: Keeper, settings: Sequence[Entry] = ()
+    ) -> None:
         """Merge, and list the rest together with `settings`. Everything is durable on return."""
-        aside, names = self._aside, keeper.names
+        aside, names = self._aside, snapshots.names
         if not await aside.is_listed():
-            slot = keeper.find(names.promoted) or await keeper.take(names.promoted, self._live.root)
+            slot = snapshots.find(names.promoted) or await snapshots.take(
+                names.promoted, self._live.root
+            )
             promoted = Tree.of_snapshot(self._here, slot)
             plan = await self.plan(options, promoted)
-            kept = await self._keep(plan, keeper)
+            kept = await self._keep(plan, snapshots)
             entries = await self._install(plan, promoted, kept)
             await aside.write_index([*entries, *settings])
         await aside.tidy(names.common)
@@ -114,14 +121,14 @@ class Merging:
 
     # --- keeping the old primary's tree
 
-    async def _keep(self, plan: Plan, keeper: Keeper) -> KeptTree:
-        names, top = keeper.names, await self._aside.directory(b"tree")
-        slot = keeper.find(names.old_primary)
+    async def _keep(self, plan: Plan, snapshots: Keeper) -> KeptTree:
+        names, top = snapshots.names, await self._aside.directory(b"tree")
+        slot = snapshots.find(names.old_primary)
         if not slot:
             self._note("copying the changes of the old primary")
             await self._copy_tree(plan, top, names.common)
             await self._here.sync()
-            slot = await keeper.take(names.old_primary, top)
+            slot = await snapshots.take(names.old_primary, top)
         return KeptTree(self._here, seen_in(slot, top), self._common, names.common)
 
     async def _copy_tree(self, plan: Plan, top: int, common_name: str) -> None:
@@ -169,21 +176,21 @@ class Merging:
             ]
 
     async def _copy(self, wanted: Attr, parent: int, name: bytes) -> None:
-        """Copy one entry, a directory without its contents. A file is named once it is whole."""
+        """Copy one entry, or a directory without its contents. A file appears atomically."""
         if is_directory(wanted):
             await copying.create_like(self._here, wanted, parent, name)
         else:
             temporary = copying.temporary_name(name)
             await copying.remove(self._here, parent, temporary)
-            await self._bring(wanted, parent, temporary)
+            await self._copy_file(wanted, parent, temporary)
             await self._here.rename(parent, temporary, parent, name)
         self._took(1)
 
-    async def _bring(self, wanted: Attr, parent: int, name: bytes) -> None:
+    async def _copy_file(self, wanted: Attr, parent: int, name: bytes) -> None:
         """Create a file of the old primary here, sharing the data that is here already."""
         here = self._here
-        if known := self._linked.get(identity(wanted.ino)):
-            await here.link(known, parent, name)
+        if existing := self._linked.get(identity(wanted.ino)):
+            await here.link(existing, parent, name)
             return
         ino = await copying.create_like(here, wanted, parent, name)
         if stat.S_ISREG(wanted.mode) and wanted.size:
@@ -208,13 +215,13 @@ class Merging:
         await installer.recover()
         entries: list[Entry] = []
         for unit in plan.units:
-            wanted = [one for one in unit.changes if not installer.has_installed(one.path)]
+            wanted = [item for item in unit.changes if not installer.has_installed(item.path)]
             reason = unit.reason
             if wanted and not reason:
                 self._note(f"merging {spelled(wanted[0].path)}")
                 reason = await installer.install(
                     wanted, base=promoted, source=kept, watched=self._watched(plan, unit),
-                    reuse=partial(self._reuse, {one.path: one.new for one in wanted}, kept),
+                    reuse=partial(self._reuse, {item.path: item.new for item in wanted}, kept),
                 )  # fmt: skip
             if reason:
                 entries += [
@@ -233,7 +240,7 @@ class Merging:
                 continue
             live = await self._live.find(path)
             if live is None or (stat.S_ISREG(new.mode) and live.mtime_ns != new.mtime_ns):
-                continue  # somebody has already replaced the merged version
+                continue  # a user has already replaced the merged version
             try:
                 await copying.protect(self._here, live.ino, new.protection)
             except (FsError, Refused) as error:
@@ -276,13 +283,13 @@ class Merging:
 
 def worth_listing(changes: Sequence[Change]) -> list[Change]:
     """Leave out annexes, the contents of removed directories, and new ones that have contents."""
-    changes = [one for one in changes if name_of(one.path) != ANNEX_PART]
-    gone = {one.path for one in changes if is_directory(one.old) and not is_directory(one.new)}
-    parents = {parent_of(one.path) for one in changes}
+    changes = [item for item in changes if name_of(item.path) != ANNEX_PART]
+    gone = {item.path for item in changes if is_directory(item.old) and not is_directory(item.new)}
+    parents = {parent_of(item.path) for item in changes}
     return [
-        one
-        for one in changes
-        if parent_of(one.path) not in gone and not (one.old is None and one.path in parents)
+        item
+        for item in changes
+        if parent_of(item.path) not in gone and not (item.old is None and item.path in parents)
     ]
 
 
@@ -290,8 +297,8 @@ def _copied_whole(plan: Plan) -> set[bytes]:
     """Return the directories whose unchanged files are copied too."""
     if plan.entry_count <= COPIED_ENTRIES_MAX:
         return {b""}
-    found = (plan.application_at(change.path) for change in plan.old_primary)
-    return {path for path in found if path is not None}
+    applications = (plan.application_at(change.path) for change in plan.old_primary)
+    return {path for path in applications if path is not None}
 
 
 def _has_links(attr: Attr) -> bool:

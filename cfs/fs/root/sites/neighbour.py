@@ -1,4 +1,4 @@
-"""Everything of the root leader that concerns another site, put together."""
+"""Assembles the root leader's components for replication between sites."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from cfs.net.handlers import Handler
 
 
 class Neighbour:
-    """The agent that follows, what the other site may ask, and the change of roles."""
+    """The replication, failover and failback components of one root leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
@@ -41,7 +41,7 @@ class Neighbour:
         jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
     ) -> None:  # fmt: skip
         self.admin: AdminCommands
-        """To be set before anything runs: it makes invitations."""
+        """The admin command dispatcher, which creates invitations. Set it before starting."""
 
         async def invite() -> str:
             return (await self.admin.answer(TokenCreate(role=Role.SITE.value))).token
@@ -58,13 +58,13 @@ class Neighbour:
         def announce(text: str) -> Awaitable[int]:
             return replica.propose(NoteEvent(kind="site", text=text))
 
-        standing = Standing(
+        site_state = Standing(
             replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
             announce=announce,
         )  # fmt: skip
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
-            data=data, worker=worker, invite=invite, standing=standing, room=room,
+            data=data, worker=worker, invite=invite, standing=site_state, room=room,
             raise_level=lambda: administer(UpgradeFinish()),
         )  # fmt: skip
         controls = Controls(
@@ -73,36 +73,36 @@ class Neighbour:
         )  # fmt: skip
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
-            can_call=links.known, connect=connect, standing=standing,
+            can_call=links.known, connect=connect, standing=site_state,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=resolve, client=client)
         settings = Settings(replica=replica, vault=vault)
-        takeover = Takeover(
-            replica=replica, follower=self.follower, connect=connect, standing=standing,
+        failover = Takeover(
+            replica=replica, follower=self.follower, connect=connect, standing=site_state,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,
             remember_settings=settings.remember,
         )  # fmt: skip
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,
-            standing=standing, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
+            standing=site_state, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
             settings=settings,
         )  # fmt: skip
         resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
         for kind in (failback.kind, failback.plan_kind, resolving.kind):
             jobs.register(kind)
         self.table: Table = {
-            **takeover.table,
+            **failover.table,
             **failback.table,
             **conflicts.table,
             **resolving.table,
             **controls.table,
         }
         self.handlers: Mapping[str, Handler] = {
-            **self.source.handlers, **takeover.handlers, **failback.handlers, **settings.handlers
+            **self.source.handlers, **failover.handlers, **failback.handlers, **settings.handlers
         }  # fmt: skip
         self.begin: Callable[[], Awaitable[None]] = self.follower.begin
 
     @property
     def arriving(self) -> bool:
-        """Tell whether data is being stored that is referred to later."""
+        """Whether replication is storing data that is not referenced yet."""
         return self.follower.busy

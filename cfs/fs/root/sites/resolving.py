@@ -47,7 +47,7 @@ KIND = "resolve"
 
 
 class Resolving:
-    """The job, for the root leader."""
+    """Runs the job that applies or discards set-aside changes, on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, snapshots: Snapshots, jobs: Jobs, client: Client
@@ -66,15 +66,15 @@ class Resolving:
         if primary := sites.follows(self._replica.state):
             raise Refused(f"this site is read-only: run the command at the primary, {primary}")
         async with self._client() as files:
-            found = await _selected(files, request)
+            selected = await _selected(files, request)
         for path in request.paths:
-            if not any(_matches(entry, path) for _, entries in found for entry in entries):
+            if not any(_matches(entry, path) for _, entries in selected for entry in entries):
                 raise NotFound(
                     f"nothing in {spelled(AREA)} is set aside at or below {path}: give a path as "
                     "cfs site conflicts prints it"
                 )
-        for aside, entries in found if request.apply else ():
-            _check_applicable(aside, entries, request, others=len(found) > 1)
+        for aside, entries in selected if request.apply else ():
+            _check_applicable(aside, entries, request, others=len(selected) > 1)
         for job in self._jobs.active(KIND):
             if job.state == JobState.FAILED:
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
@@ -106,9 +106,9 @@ class Resolving:
         return {"discarded": context.done}
 
     def _kept(self, files: Files, aside: SetAside) -> KeptTree:
-        known = {one.name: one for one in snapshots.ready(self._replica.state)}
+        existing = {snapshot.name: snapshot for snapshot in snapshots.ready(self._replica.state)}
         names = snapshot_names(aside.mark, "")
-        kept, common = known.get(names.old_primary), known.get(names.common)
+        kept, common = existing.get(names.old_primary), existing.get(names.common)
         if kept is None:
             raise Refused(
                 f"the snapshot {names.old_primary} has been deleted: copy the files that you need "
@@ -121,9 +121,9 @@ class Resolving:
 
     async def _keep(self, files: Files, before: str) -> Tree:
         """Take a snapshot of the live tree."""
-        known = {one.name for one in snapshots.ready(self._replica.state)}
+        existing = {snapshot.name for snapshot in snapshots.ready(self._replica.state)}
         name, attempt = before, 1
-        while name in known:  # an interrupted run took it, and people may have written since
+        while name in existing:  # an interrupted run took it, and people may have written since
             attempt += 1
             name = f"{before}-{attempt}"
         taken = await self._snapshots.take(name, scope=ROOT_INO, path="/")
@@ -134,7 +134,7 @@ async def apply(
     aside: SetAside, entries: Sequence[Entry], whole: Sequence[bytes], installer: Installer, *,
     base: Tree, source: Tree, pace: Pace,
 ) -> list[Entry]:  # fmt: skip
-    """Make the paths of `entries`, and the directories `whole`, what the old primary had.
+    """Replace the paths of `entries` and `whole` with the old primary's versions.
 
     `base` is a new snapshot of the live tree. Returns every entry that this settles, which may be
     more than were named. Raises Refused, with nothing changed, if a program is in the way.
@@ -184,7 +184,7 @@ async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
 
 
 async def _selected(files: Files, request: admin.SiteResolve) -> list[tuple[SetAside, list[Entry]]]:
-    found = []
+    selected = []
     for aside in await SetAside.all(files):
         entries = [
             entry
@@ -192,12 +192,12 @@ async def _selected(files: Files, request: admin.SiteResolve) -> list[tuple[SetA
             if any(_matches(entry, path) for path in request.paths)
         ]
         if entries:
-            found.append((aside, entries))
-    return found
+            selected.append((aside, entries))
+    return selected
 
 
 def _matches(entry: Entry, path: str) -> bool:
-    """Tell whether an entry is at or below a path. `/` matches settings too."""
+    """Return whether an entry is at or below a path. `/` matches settings too."""
     if path == "/":
         return True
     prefix = path.rstrip("/") + "/"

@@ -57,7 +57,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One change of the old primary that is not in the live tree."""
 
     path: bytes
-    """For a setting, its name, such as `snapshot:NAME`."""
+    """The changed path, or the name of a setting, such as `snapshot:NAME`."""
     change: str
     """A `Change.kind`, or `SETTING`."""
     reason: str
@@ -81,7 +81,7 @@ class SnapshotNames(NamedTuple):
 
 
 def mark_of(old_primary: str, term: int) -> str:
-    """Name the failback that follows the promotion of `term`."""
+    """Return the name of the failback that follows the promotion of `term`."""
     return f"{old_primary}-{term}"
 
 
@@ -110,13 +110,13 @@ class KeptTree(Tree):
         """Return the entry of the last common snapshot in the place of a placeholder."""
         if not attr.target or attr.target != link_to_common(path, self._common_name):
             return attr
-        found = None if self._common is None else await self._common.find(path)
-        if found is None:
+        original = None if self._common is None else await self._common.find(path)
+        if original is None:
             raise Refused(
                 f"{spelled(path)} was kept in the snapshot {self._common_name}, which has been "
                 f"deleted: copy the files that you need from {spelled(AREA)}"
             )
-        return found
+        return original
 
 
 class SetAside:
@@ -135,8 +135,8 @@ class SetAside:
         area = await live.find(AREA)
         marks = map(spelled, await live.entries(area if _is_ours(area) else None, AREA))
         terms = {mark: mark.rpartition("-")[2] for mark in marks}
-        known = sorted((int(term), mark) for mark, term in terms.items() if term.isdecimal())
-        return [cls(files, mark) for _, mark in known]
+        ordered = sorted((int(term), mark) for mark, term in terms.items() if term.isdecimal())
+        return [cls(files, mark) for _, mark in ordered]
 
     async def directory(self, name: bytes) -> int:
         """Return a subdirectory, creating it and its parents if they are missing."""
@@ -151,7 +151,7 @@ class SetAside:
         return await copying.directory(files, own, name)
 
     async def is_listed(self) -> bool:
-        """Tell whether the index is complete, which it is once the merge is over."""
+        """Return whether the index is complete, which it is once the merge is over."""
         return await self._live.find(self.path + b"/index") is not None
 
     async def write_index(self, entries: Sequence[Entry]) -> None:
@@ -192,21 +192,21 @@ class SetAside:
         entries = msgspec.msgpack.decode(data, type=list[Entry])
         closed: set[Entry] = set()
 
-        async def look(entry: Entry) -> None:
+        async def check(entry: Entry) -> None:
             if await self._live.find(entry.beside) is None:
                 closed.add(entry)
 
-        await run_all(look, entries, at_once=AT_ONCE)
+        await run_all(check, entries, at_once=AT_ONCE)
         return [entry for entry in entries if entry not in closed]
 
     async def entries(self) -> list[Entry]:
         """Return all open entries."""
-        found: list[Entry] = []
+        entries: list[Entry] = []
         number = 0
         while (page := await self.page(number)) is not None:
-            found += page
+            entries += page
             number += 1
-        return found
+        return entries
 
     async def close(self, entries: Iterable[Entry]) -> None:
         """Remove the `beside` files of entries that have been applied or discarded."""
@@ -256,7 +256,7 @@ class SetAside:
         try:
             await copying.remove(self._files, parent, name)
         except FsError as error:
-            if error.errno != errno.EPERM:  # a copy that somebody has protected stays
+            if error.errno != errno.EPERM:  # a copy that a user has protected stays
                 raise
 
     def _note(self, entry: Entry) -> bytes:

@@ -1,7 +1,7 @@
-"""Reconciles at failback what administrators changed at the old primary after the sites diverged.
+"""Reconciles at failback the settings changed at the old primary after the sites diverged.
 
 A promotion without the other site records the replicated settings as a baseline, so that each
-site's later changes can be told apart without comparing clocks. It is a wrapped secret of the root
+site's later changes can be identified without comparing clocks. It is a wrapped secret of the root
 group: msgpack of `Baseline`.
 
 An S3 key that either site revoked stays revoked, and a bucket that either site closed to the public
@@ -54,12 +54,12 @@ class Outcome(NamedTuple):
 
 
 class Settings:
-    """The root leader's part, at both sites."""
+    """Records, serves and reconciles replicated settings on either site's root leader."""
 
     def __init__(self, *, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
         self._vault = vault
-        self.handlers: Mapping[str, Handler] = {"site.settings": self._give}
+        self.handlers: Mapping[str, Handler] = {"site.settings": self._export}
 
     async def remember(self, term: int) -> None:
         """Record the baseline. This site must still be the secondary."""
@@ -67,7 +67,7 @@ class Settings:
         await self._store(_baseline(term, s3.read_access(self._vault, state), sites.shared(state)))
 
     async def reconcile(
-        self, link: Link, there: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
+        self, link: Link, remote: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
     ) -> Outcome:
         """Compare the settings of both sites and, with `commit`, store the resulting S3 access.
 
@@ -77,7 +77,7 @@ class Settings:
             "root.keys", root.GetVolumeKeys(access=True)
         )
         theirs, records = reply.access or Access(), None
-        if there.safe_failback:
+        if remote.safe_failback:
             records = (await link.ask("site.settings", GetSettings())).records
         async with self._vault.changing:
             state = await self._replica.read()
@@ -91,7 +91,9 @@ class Settings:
                 await self._store(_baseline(term, theirs, base.records))
         return outcome
 
-    async def _give(self, _context: Context, _request: GetSettings, _payload: Any) -> SiteSettings:
+    async def _export(
+        self, _context: Context, _request: GetSettings, _payload: Any
+    ) -> SiteSettings:
         return SiteSettings(records=sites.shared(await self._replica.read()))
 
     def _load(self, term: int) -> Baseline | None:
@@ -99,8 +101,8 @@ class Settings:
             packed = self._vault.open_named(self._replica.state, SECRET)
         except NotFound:
             return None
-        found = msgspec.msgpack.decode(packed, type=Baseline)
-        return found if found.term == term else None
+        baseline = msgspec.msgpack.decode(packed, type=Baseline)
+        return baseline if baseline.term == term else None
 
     async def _store(self, baseline: Baseline) -> None:
         blob = self._vault.wrap_named(SECRET, msgspec.msgpack.encode(baseline))
@@ -186,27 +188,29 @@ _COMMANDS = {
 
 
 def _described(records: Records) -> dict[str, str]:
-    """Describe each setting by name, leaving out the fields that change by themselves."""
+    """Describe each setting by name, omitting the fields that change automatically."""
     state = MemoryStore()
     for key, value in records:
         state.put(key, value)
-    found = {"trash:keep": f"{snapshots.trash(state).keep_s} s"}
-    for one in snapshots.ready(state):
-        scheduled = _SCHEDULED if one.schedule else ""
-        found[f"snapshot:{one.name}"] = f"number {one.epoch}, of {one.path}{scheduled}"
+    descriptions = {"trash:keep": f"{snapshots.trash(state).keep_s} s"}
+    for snapshot in snapshots.ready(state):
+        scheduled = _SCHEDULED if snapshot.schedule else ""
+        descriptions[f"snapshot:{snapshot.name}"] = (
+            f"number {snapshot.epoch}, of {snapshot.path}{scheduled}"
+        )
     for schedule in snapshots.read_schedules(state):
         kept = sorted(schedule.keep.items())
-        found[f"schedule:{schedule.path}"] = ", ".join(f"{n} {period}" for period, n in kept)
+        descriptions[f"schedule:{schedule.path}"] = ", ".join(f"{n} {period}" for period, n in kept)
     for quota in quotas.read_all(state):
         limits = {
             "bytes": quota.bytes_hard, "soft bytes": quota.bytes_soft,
             "inodes": quota.inodes_hard, "soft inodes": quota.inodes_soft,
         }  # fmt: skip
         if quota.phase != quotas.QuotaPhase.CLEARING:
-            text = "".join(f"{n} {what}, " for what, n in limits.items() if n != UNLIMITED)
+            text = "".join(f"{n} {unit}, " for unit, n in limits.items() if n != UNLIMITED)
             name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"
-            found[name] = f"{text}{quota.grace_s} s of grace"
-    return found
+            descriptions[name] = f"{text}{quota.grace_s} s of grace"
+    return descriptions
 
 
 def _entry(name: str, state: str, command: str, verb: str = "had ") -> Entry:

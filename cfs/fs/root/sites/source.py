@@ -1,4 +1,4 @@
-"""What a site gives to the one that follows it: moments, and at the end its role."""
+"""The primary's side of replication: serves recovery points and hands over its role."""
 
 from __future__ import annotations
 
@@ -29,20 +29,21 @@ _LOG = structlog.get_logger()
 
 COMMAND_S = 15.0
 WATCH_S = 2.0
-"""How often a site that writes asks whether the other one has taken over."""
+"""How often the primary checks whether the other site has been promoted."""
 
 
 class Source:
-    """Answers `site.*` on the root leader."""
+    """Handles the `site.*` RPC methods on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
         enrol: Callable[[str], Awaitable[None]], can_call: Callable[[Reader], bool],
         connect: Connect, standing: Standing,
     ) -> None:  # fmt: skip
-        """`enrol` makes this site known to the other one, by its invitation.
+        """Build the handler table.
 
-        `can_call` tells whether that was done.
+        `enrol` enrols this site with the other one by its invitation, and `can_call` returns
+        whether that has been done.
         """
         self._replica = replica
         self._shards = shards
@@ -50,52 +51,58 @@ class Source:
         self._enrol = enrol
         self._can_call = can_call
         self._connect = connect
-        self._standing = standing
+        self._site_state = standing
         self._last = 0
-        self._sure = False
-        """Every shard takes changes, if this site writes."""
+        self._shards_open = False
+        """Whether every shard is known to accept writes, provided this site is the primary."""
         self.asked_at = 0.0
-        """When the other site last asked, in trio time; 0: not since this leader took over."""
+        """Trio time of the secondary's last request; 0 if this leader has had none."""
         self.handlers: Mapping[str, Handler] = {
-            "site.moment": self._moment,
+            "site.moment": self._mark_recovery_point,
             "site.state": self._state,
             "site.yield": self._yield,
             "site.introduce": self._introduce,
             "site.follow": self._follow_again,
         }
 
-    async def _moment(
+    async def _mark_recovery_point(
         self, context: Context, request: site.TakeMoment, _payload: Any
     ) -> site.Moment:
         await self._replica.read()
-        known = self._standing.known
+        current = self._site_state.known
         peer = context.peer.name
-        if known is not None and known.peer != peer:
-            raise Refused(f"{known.peer} is the other site already: it is to be forgotten first")
-        if known is None or known.role == SiteRole.WRITES:
+        if current is not None and current.peer != peer:
+            raise Refused(f"{current.peer} is the other site already: run cfs site forget first")
+        if current is None or current.role == SiteRole.WRITES:
             if is_paused(self._replica.state):
                 raise Refused(f"replication is paused at {self._replica.cluster().name}")
-            if known is not None and known.opening:
-                raise Unavailable("this site is about to write: ask again")
-            if known is None or (known.peer, known.moment) != (peer, request.shown):
-                await self._standing.change(known, self._told(known, peer, request.shown))
-        elif not known.handed:  # who takes over from here may ask again
-            raise Refused(f"this site does not write: {known.peer} does")
+            if current is not None and current.opening:
+                raise Unavailable("this site is being promoted to primary: try again")
+            if current is None or (current.peer, current.moment) != (peer, request.shown):
+                await self._site_state.change(
+                    current, self._with_progress(current, peer, request.shown)
+                )
+        elif not current.handed:  # the site being promoted may repeat its request
+            raise Refused(f"this site is not the primary: {current.peer} is")
         self.asked_at = trio.current_time()
         number, now_ms = self._next(), self._replica.now_ms()
         await self._snapshots.remember(number)
-        if known is not None and known.handed:  # what is handed over has this number from now on
-            await self._standing.change(
-                known, msgspec.structs.replace(known, moment=number, handed=number)
+        if current is not None and current.handed:  # renumber the handed-over recovery point
+            await self._site_state.change(
+                current, msgspec.structs.replace(current, moment=number, handed=number)
             )
         return self._described(number, now_ms)
 
-    def _told(self, known: SiteRecord | None, peer: str, shown: int) -> SiteRecord:
-        """Note how far the other site is."""
-        known = known or SiteRecord(role=SiteRole.WRITES, peer=peer)
-        since_ms = known.moment_ms if shown == known.moment else shown
+    def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
+        """Return the site record updated with the secondary's current recovery point."""
+        current = current or SiteRecord(role=SiteRole.WRITES, peer=peer)
+        since_ms = current.moment_ms if published == current.moment else published
         return msgspec.structs.replace(
-            known, peer=peer, moment=shown, moment_ms=since_ms, arrived_ms=self._replica.now_ms()
+            current,
+            peer=peer,
+            moment=published,
+            moment_ms=since_ms,
+            arrived_ms=self._replica.now_ms(),
         )
 
     def _described(self, number: int, at_ms: int) -> site.Moment:
@@ -113,14 +120,14 @@ class Source:
 
     async def _state(self, _context: Context, _request: site.GetSite, _payload: Any) -> site.Site:
         state = await self._replica.read()
-        known, can_call = read_site(state), self._can_call(state)
+        current, can_call = read_site(state), self._can_call(state)
         name = self._replica.cluster().name
-        rate, observed = read_replication(state).rate, self._standing.observed
-        if known is None:
+        rate, observed = read_replication(state).rate, self._site_state.observed
+        if current is None:
             return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call, rate=rate)
         return site.Site(
-            name=name, role=known.role, term=known.term, moment=known.moment,
-            moment_ms=known.moment_ms, can_call=can_call, safe_failback=True,
+            name=name, role=current.role, term=current.term, moment=current.moment,
+            moment_ms=current.moment_ms, can_call=can_call, safe_failback=True,
             paused=is_paused(state), rate=rate, full=observed.full, trouble=observed.trouble,
         )  # fmt: skip
 
@@ -128,15 +135,15 @@ class Source:
         await self._replica.read()
         peer = context.peer.name
         number, now_ms = self._next(), self._replica.now_ms()
-        async with self._standing.turn:
-            known = self._standing.known
-            term = known.term if known is not None else 1
+        async with self._site_state.turn:
+            current = self._site_state.known
+            term = current.term if current is not None else 1
             if request.term <= term:
                 raise Refused(
                     f"this site is at term {term}: it does not yield to term {request.term}"
                 )
-            if known is not None and (known.role != SiteRole.WRITES or known.opening):
-                raise Refused("this site does not write, so it has nothing to hand over")
+            if current is not None and (current.role != SiteRole.WRITES or current.opening):
+                raise Refused("this site is not the primary, so it has nothing to hand over")
             record = SiteRecord(
                 role=SiteRole.FOLLOWS, peer=peer, term=request.term, moment=number,
                 moment_ms=now_ms, arrived_ms=now_ms, handed=number,
@@ -144,64 +151,67 @@ class Source:
 
             async def act() -> None:
                 await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)
-                await self._snapshots.remember_held(number)  # nothing changes any more by itself
-                await self._standing.change(known, record)
+                await self._snapshots.remember_held(number)  # background changes have stopped too
+                await self._site_state.change(current, record)
 
-            self._sure = False
+            self._shards_open = False
             await self._snapshots.hold_still(number, act)
         return self._described(number, now_ms)
 
     async def watch(self) -> None:
-        """Stop writing when the other site has taken over meanwhile; until cancelled.
+        """Guard against split brain: become read-only if the other site has been promoted.
 
-        It is asked, for it may not know that this one is back.
+        This polls until cancelled, because the other site may not know that this one is back.
         """
-        self._sure = False
+        self._shards_open = False
         while True:
-            known = self._standing.known
-            if known is not None and known.role == SiteRole.WRITES:
-                with suppress(CfsError):  # out of reach: this site goes on
-                    if not self._sure:  # a leader before, or a stop that failed, left it half-way
-                        await self._standing.open()
-                        self._sure = True
+            current = self._site_state.known
+            if current is not None and current.role == SiteRole.WRITES:
+                with suppress(CfsError):  # the other site is unreachable: remain primary
+                    # An earlier leader or a failed demotion may have left some shards read-only.
+                    if not self._shards_open:
+                        await self._site_state.open()
+                        self._shards_open = True
                     async with self._connect() as link:
-                        await self._compare(link, known)
-                self._standing.observed.peer = None
+                        await self._compare(link, current)
+                self._site_state.observed.peer = None
             await trio.sleep(WATCH_S)
 
-    async def _compare(self, link: Link, known: SiteRecord) -> None:
-        while self._sure and self._writes(known.term):
-            there: site.Site = await link.ask("site.state", site.GetSite(), timeout_s=WATCH_S)
-            self._standing.observed.peer = there
-            if there.role == SiteRole.WRITES and there.term > known.term:
-                await self._stop(known.term, there)
+    async def _compare(self, link: Link, current: SiteRecord) -> None:
+        while self._shards_open and self._is_primary(current.term):
+            remote: site.Site = await link.ask("site.state", site.GetSite(), timeout_s=WATCH_S)
+            self._site_state.observed.peer = remote
+            if remote.role == SiteRole.WRITES and remote.term > current.term:
+                await self._stop(current.term, remote)
                 return
             await trio.sleep(WATCH_S)
 
-    def _writes(self, term: int) -> bool:
-        """Tell whether this site writes still, since the same takeover."""
-        known = self._standing.known
-        return known is not None and (known.role, known.term) == (SiteRole.WRITES, term)
+    def _is_primary(self, term: int) -> bool:
+        """Return whether this site is still the primary of the given term."""
+        current = self._site_state.known
+        return current is not None and (current.role, current.term) == (SiteRole.WRITES, term)
 
-    async def _stop(self, term: int, there: site.Site) -> None:
-        """Set aside what was taken since the last common moment: nothing is added to it."""
+    async def _stop(self, term: int, remote: site.Site) -> None:
+        """Make this site read-only and mark it as diverged, keeping its unreplicated changes."""
 
         async def act() -> None:
             await self._shards.command(shard_commands.Follow(), timeout_s=COMMAND_S)
-            known = self._standing.known
-            assert known is not None
-            record = msgspec.structs.replace(known, role=SiteRole.ASIDE, term=there.term, opening=0)
-            await self._standing.change(known, record)
+            current = self._site_state.known
+            assert current is not None
+            record = msgspec.structs.replace(
+                current, role=SiteRole.ASIDE, term=remote.term, opening=0
+            )
+            await self._site_state.change(current, record)
 
-        async with self._standing.turn:
-            if not self._writes(term):  # it has handed over meanwhile, in order
+        async with self._site_state.turn:
+            if not self._is_primary(term):  # a planned failover finished meanwhile
                 return
-            _LOG.error("site_taken_over", by=there.name, term=there.term)
-            self._sure = False
+            _LOG.error("site_taken_over", by=remote.name, term=remote.term)
+            self._shards_open = False
             try:
                 await self._snapshots.hold_still(self._next(), act)
             except (Refused, Retryable, DeadlineExceeded):
-                await act()  # a client that cannot store keeps nobody else writing
+                await act()  # a client that cannot flush must not keep the site writable
 
     async def _introduce(
         self, _context: Context, request: site.Introduce, _payload: Any
@@ -213,17 +223,17 @@ class Source:
     async def _follow_again(
         self, context: Context, request: site.FollowAgain, _payload: Any
     ) -> meta.Empty:
-        """Follow the site that has merged what was set aside here."""
+        """Become a secondary of the site that has merged this site's diverged changes."""
         await self._replica.read()
-        known = self._standing.known
-        if known is None or known.peer != context.peer.name or known.role == SiteRole.WRITES:
-            raise Refused(f"this site does not follow {context.peer.name}")
-        if known.role == SiteRole.ASIDE:
-            record = SiteRecord(role=SiteRole.FOLLOWS, peer=known.peer, term=request.term)
-            await self._standing.change(known, record)
+        current = self._site_state.known
+        if current is None or current.peer != context.peer.name or current.role == SiteRole.WRITES:
+            raise Refused(f"this site is not a secondary of {context.peer.name}")
+        if current.role == SiteRole.ASIDE:
+            record = SiteRecord(role=SiteRole.FOLLOWS, peer=current.peer, term=request.term)
+            await self._site_state.change(current, record)
         return meta.Empty()
 
     def _next(self) -> int:
-        """Give a number no moment had: the clock's, as long as that goes forward."""
+        """Return a new recovery point number: the time in ms, kept strictly increasing."""
         self._last = max(self._last + 1, self._replica.now_ms())
         return self._last

@@ -40,7 +40,7 @@ async def stored_bytes(link: Link) -> int:
 
 
 def may_evict(replica: RootReplica) -> bool:
-    """Tell whether this site's feature level and local snapshots allow eviction."""
+    """Return whether this site's feature level and local snapshots allow eviction."""
     keeps_history = bool(snapshots.ready(replica.state, local=True))
     return replica.require().level >= levels.SITE_CONTROLS and not keeps_history
 
@@ -56,17 +56,17 @@ async def evict(
     for shard in range(shard_count):
         group = group_of(ShardId(shard))
         stream = await link.export(group, mark, since)
-        anew = True
+        first = True
         while (piece := await stream.next()) is not None:
             for batch in batches(_outline(piece)):
                 command = shard_commands.Stage(
-                    records=tuple(batch), anew=anew, whole=anew and stream.whole, number=number
+                    records=tuple(batch), anew=first, whole=first and stream.whole, number=number
                 )
                 await shards.command(group, command, timeout_s=COMMAND_S)
-                anew = False
+                first = False
     step = partial(shard_commands.Evict, number=number)
-    everywhere = AllShards(shards, lambda: shard_count)
-    return await everywhere.scan(lambda after: step(after=after), timeout_s=COMMAND_S)
+    all_shards = AllShards(shards, lambda: shard_count)
+    return await all_shards.scan(lambda after: step(after=after), timeout_s=COMMAND_S)
 
 
 def _outline(piece: bytes) -> Records:

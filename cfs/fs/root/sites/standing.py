@@ -1,12 +1,15 @@
-"""What this site is to the other one, and its shards with it: the record is changed here alone.
+"""Owns the site record (this site's replication role) and keeps the shards in step with it.
 
-A change says what it replaces: whoever decided by something older is refused, and decides again.
+Every change is a compare-and-swap, so a caller that decided on a stale record is refused and must
+decide again.
 
-To begin to write takes steps, which any leader finishes (`open`): it is *decided*, from when on no
-other moment is brought here; the moment that both sites have is marked, for who follows, and kept
-as a snapshot if the other site did not hand over; then the shards are *opened*, one after another.
-To write no more goes the other way round: the shards first, then the record. A leader that finds
-the record of a site that writes opens them again.
+A promotion has several steps, which any leader can finish (`open`). First it is *decided*, after
+which no further recovery point is fetched. Then the recovery point that both sites share is marked
+for the new secondary, and kept as a snapshot if the other site did not hand over. Finally the
+shards are *opened* for writing, one after another.
+
+A demotion runs in the opposite order: first the shards, then the record. A leader that finds the
+record of a primary opens the shards again.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ COMMAND_S = 15.0
 
 
 class Standing:
-    """The root leader's hand on its site's record."""
+    """Reads and changes this site's replication role on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, shards: AllShards, snapshots: Snapshots,
@@ -48,15 +51,15 @@ class Standing:
         self._shards = shards
         self._snapshots = snapshots
         self.turn = trio.Lock()
-        """Held while shards are told to write, or to write no more."""
+        """The lock held while the shards are made writable or read-only."""
 
     @property
     def known(self) -> SiteRecord | None:
-        """The record as applied; None: there is no other site."""
+        """The applied site record; None if there is no other site."""
         return read_site(self._replica.state)
 
     def replication(self) -> exposure.Replication | None:
-        """Give the state of replication; None if there is no other site."""
+        """Return the state of replication; None if there is no other site."""
         replica = self._replica
         name = replica.cluster().name
         return exposure.assess(replica.state, name, replica.now_ms(), self.observed)
@@ -66,55 +69,55 @@ class Standing:
         return self._snapshots.excluded()
 
     async def change(self, was: SiteRecord | None, record: SiteRecord) -> SiteRecord:
-        """Replace the record. Raises Retryable when it is not `was` any more."""
+        """Replace the site record. Raises Retryable if it no longer equals `was`."""
         stored = self._replica.state.get(SITE_KEY)
         if self.known != was:
-            raise Retryable("what this site is to the other one has changed meanwhile")
+            raise Retryable("this site's replication state has changed meanwhile")
         await self._replica.propose(commands.SetSite(record=record, was=stored or ABSENT))
         event = _event(self._replica.cluster().name, was, record)
         if event:
             self.observed.peer = None  # it was reported for the old roles
         if event and self._announce is not None:
-            with suppress(CfsError):  # the change itself is made, and its caller has to go on
+            with suppress(CfsError):  # the change is committed, so the caller must continue
                 await self._announce(event)
         return record
 
     async def lead(self, was: SiteRecord, term: int, *, alone: bool) -> SiteRecord:
-        """Write from now on. `alone`: the other site did not hand over."""
-        aside = was.role == SiteRole.ASIDE  # what it shows is no moment that the other one has
+        """Promote this site to primary. `alone` means that the other site did not hand over."""
+        diverged = was.role == SiteRole.ASIDE  # its state is no recovery point of the other site
         record = msgspec.structs.replace(
             was, role=SiteRole.WRITES, term=term, showing=0, handed=0, common=0,
-            moment=0 if aside else was.moment,
-            opening=Opening.ALONE if alone and not aside else Opening.DECIDED,
+            moment=0 if diverged else was.moment,
+            opening=Opening.ALONE if alone and not diverged else Opening.DECIDED,
         )  # fmt: skip
         await self.change(was, record)
         _LOG.warning("site_took_over", term=term, from_=was.peer)
         return await self.open()
 
     async def open(self) -> SiteRecord:
-        """Have every shard take changes, where this site writes; safe to be done again."""
+        """Finish a promotion and make every shard of the primary writable; idempotent."""
         async with self.turn:
-            known = self.known
-            if known is None or known.role != SiteRole.WRITES:
-                raise Retryable("this site writes no more")
-            if known.opening in (Opening.DECIDED, Opening.ALONE):
-                common = await self._keep(known) if known.opening == Opening.ALONE else 0
-                if known.moment:
-                    await self._snapshots.remember(known.moment)
-                marked = msgspec.structs.replace(known, common=common, opening=Opening.MARKED)
-                known = await self.change(known, marked)
+            site = self.known
+            if site is None or site.role != SiteRole.WRITES:
+                raise Retryable("this site is no longer the primary")
+            if site.opening in (Opening.DECIDED, Opening.ALONE):
+                common = await self._snapshot_common(site) if site.opening == Opening.ALONE else 0
+                if site.moment:
+                    await self._snapshots.remember(site.moment)
+                marked = msgspec.structs.replace(site, common=common, opening=Opening.MARKED)
+                site = await self.change(site, marked)
             await self._shards.repeat(shard_commands.Unstage(), timeout_s=COMMAND_S)
             await self._shards.command(shard_commands.Lead(), timeout_s=COMMAND_S)
-            if known.opening:
-                known = await self.change(known, msgspec.structs.replace(known, opening=0))
-            return known
+            if site.opening:
+                site = await self.change(site, msgspec.structs.replace(site, opening=0))
+            return site
 
-    async def _keep(self, known: SiteRecord) -> int:
-        """Keep the last common moment as a snapshot; give its epoch."""
-        name = f"last-common-{known.term}"
-        for kept in snapshots.ready(self._replica.state):
-            if kept.name == name:
-                return kept.epoch
+    async def _snapshot_common(self, site: SiteRecord) -> int:
+        """Keep the last common recovery point as a snapshot, and return its epoch."""
+        name = f"last-common-{site.term}"
+        for snapshot in snapshots.ready(self._replica.state):
+            if snapshot.name == name:
+                return snapshot.epoch
         return (await self._snapshots.take(name, scope=ROOT_INO, path="/")).epoch
 
 

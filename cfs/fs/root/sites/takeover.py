@@ -1,11 +1,11 @@
-"""Makes the site that follows the one that writes: `cfs failover`.
+"""Promotes the secondary site to primary: `cfs failover`.
 
-With the other site at hand nothing is lost: it stops writing, its last moment comes over, then this
-site writes, and the other one follows. Without it, what it took after the last moment that is here
-is set aside, and only an operator can say that this is right.
+If the primary is reachable, nothing is lost: it becomes read-only, its last recovery point is
+replicated, and then the sites swap roles. If it is unreachable, its changes after the last
+replicated recovery point are left behind, which only an operator can approve.
 
-Every step is safe to be taken again: until the root group here says that this site writes, it
-follows, and the other one's last moment is still there to be brought.
+Every step can be repeated. Until the local root group records the promotion, this site remains the
+secondary, and the primary's last recovery point can still be fetched.
 """
 
 from __future__ import annotations
@@ -32,33 +32,33 @@ from cfs.net.handlers import Context, Handler
 
 
 class Administer(Protocol):
-    """Runs an operator's command."""
+    """Runs an administrative command."""
 
     async def __call__(self, request: admin.Request[admin.A]) -> admin.A:
-        """Give its answer. Raises the error tree."""
+        """Run the command and return its reply. Raises CfsError."""
         ...
 
 
 YIELD_S = 60.0
 TAKE_S = 3600.0
-"""All that is missing comes over in that time."""
+"""Timeout of a failover run by the other site, including the final replication."""
 REACH_S = 6.0
-"""How long the other site may take to say how it is: longer than it needs for a new leader."""
+"""Timeout for reaching the other site; longer than a leader election there."""
 
 
 class Impossible(Refused):
-    """A takeover that would lose something although both sites are there."""
+    """A failover that would lose data although both sites are reachable."""
 
 
 class Takeover:
-    """The root leader's part; also what administrators ask of sites."""
+    """Handles failover and the site status, invite and forget commands on the root leader."""
 
     def __init__(
         self, *, replica: RootReplica, follower: Follower, connect: Connect, standing: Standing,
         forget: Callable[[], Awaitable[None]], administer: Administer, conflicts: Conflicts,
         remember_settings: Callable[[int], Awaitable[None]],
     ) -> None:  # fmt: skip
-        """`forget` drops the way to the other site; `administer` runs an operator's command.
+        """`forget` deletes the link to the other site; `administer` runs an admin command.
 
         For `remember_settings`, see `Settings.remember`.
         """
@@ -69,7 +69,7 @@ class Takeover:
         self._replica = replica
         self._follower = follower
         self._connect = connect
-        self._standing = standing
+        self._site_state = standing
         self.handlers: Mapping[str, Handler] = {"site.take": self._take}
         self.table: Table = {
             admin.SiteStatus: self._status,
@@ -79,29 +79,30 @@ class Takeover:
         }
 
     async def _status(self, _request: admin.SiteStatus, _by: str) -> admin.SiteStanding:
-        name, known = self._replica.cluster().name, read_site(self._replica.state)
-        state = self._standing.replication()
-        said = exposure.told(state)
-        if known is None or state is None:
-            return admin.SiteStanding(name=name, role=SiteRole.WRITES.value, peer="", said=said)
+        name, current = self._replica.cluster().name, read_site(self._replica.state)
+        state = self._site_state.replication()
+        summary = exposure.told(state)
+        if current is None or state is None:
+            return admin.SiteStanding(name=name, role=SiteRole.WRITES.value, peer="", said=summary)
         return admin.SiteStanding(
-            name=name, role=known.role, peer=known.peer, term=known.term,
-            moment_ms=known.moment_ms, arrived_ms=known.arrived_ms,
-            behind_ms=self._replica.now_ms() - known.moment_ms if known.moment else None,
-            paused=bool(state.paused_at), rate=state.rate, full=state.full, said=said,
+            name=name, role=current.role, peer=current.peer, term=current.term,
+            moment_ms=current.moment_ms, arrived_ms=current.arrived_ms,
+            behind_ms=self._replica.now_ms() - current.moment_ms if current.moment else None,
+            paused=bool(state.paused_at), rate=state.rate, full=state.full, said=summary,
         )  # fmt: skip
 
     async def _invite(self, request: admin.SiteInvite, _by: str) -> admin.Token:
-        """Make an invitation for the other site, if there is room for one."""
+        """Create an invitation for a secondary site, unless a different one exists."""
         name, site = self._replica.cluster().name, request.site
-        known = read_site(self._replica.state)
+        current = read_site(self._replica.state)
         if site == name:
             raise Refused(f"{name} is this site: give the new one another name")
-        if known is not None and known.role != SiteRole.WRITES:
-            raise Refused(f"{name} does not write: {known.peer} does, and invites")
-        if known is not None and site != known.peer:
+        if current is not None and current.role != SiteRole.WRITES:
+            raise Refused(f"{name} is not the primary: create the invitation at {current.peer}")
+        if current is not None and site != current.peer:
             raise Refused(
-                f"{known.peer} is the other site already: cfs site forget {known.peer} makes room"
+                f"{current.peer} is the other site already: to replace it, run cfs site "
+                f"forget {current.peer}"
             )
         return await self._administer(
             admin.TokenCreate(role=Role.SITE.value, valid_s=request.valid_s)
@@ -109,128 +110,135 @@ class Takeover:
 
     async def _failover(self, request: admin.SiteFailover, _by: str) -> admin.Writer:
         name, wanted = self._replica.cluster().name, request.site
-        known = read_site(self._replica.state)
-        if known is not None and wanted == known.peer:
-            return await self._have_other(name, known)
+        current = read_site(self._replica.state)
+        if current is not None and wanted == current.peer:
+            return await self._promote_peer(name, current)
         async with self._follower.undisturbed():
-            return await self._take_over(name, wanted, accept_loss=request.accept_loss)
+            return await self._promote(name, wanted, accept_loss=request.accept_loss)
 
-    async def _have_other(self, name: str, known: SiteRecord) -> admin.Writer:
-        """Have the other site take over, if it does not write already."""
+    async def _promote_peer(self, name: str, current: SiteRecord) -> admin.Writer:
+        """Promote the other site, unless it is already the primary."""
         try:
             async with self._connect() as link:
-                there: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
-                if there.role != SiteRole.WRITES:
+                remote: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
+                if remote.role != SiteRole.WRITES:
                     await link.ask("site.take", TakeBack(), timeout_s=TAKE_S)
         except Refused:
             raise
         except CfsError as error:
             raise Refused(
-                f"{known.peer} cannot be asked from here ({error}): run cfs failover {known.peer} "
-                "there"
+                f"{current.peer} is unreachable ({error}): run cfs failover {current.peer} there"
             ) from error
-        return admin.Writer(name=known.peer, lost_ms=0, peer=name)
+        return admin.Writer(name=current.peer, lost_ms=0, peer=name)
 
     async def _forget(self, request: admin.SiteForget, _by: str) -> admin.Forgotten:
-        """Be the only site again, and let the other one in no more."""
+        """Remove the other site and revoke its certificates."""
         name, wanted = self._replica.cluster().name, request.site
         async with self._follower.undisturbed():
-            known = read_site(self._replica.state)
-            if known is None or wanted != known.peer:
-                others = f"it knows {known.peer}" if known is not None else "it is the only one"
+            current = read_site(self._replica.state)
+            if current is None or wanted != current.peer:
+                others = f"it knows {current.peer}" if current is not None else "it is the only one"
                 raise Refused(f"{name} knows no other site {wanted!r}: {others} (cfs site list)")
-            if known.role != SiteRole.WRITES:
+            if current.role != SiteRole.WRITES:
                 raise Refused(
-                    f"{known.peer} writes, not {name}: forget {name} there, or have {name} write "
-                    f"first with cfs failover {name}"
+                    f"{current.peer} is the primary, not {name}: forget {name} there, or "
+                    f"first promote {name} with cfs failover {name}"
                 )
-            if known.opening:  # else no shard would ever take changes
-                known = await self._standing.open()
-            if known.common and not request.accept_loss:
+            if current.opening:  # otherwise the shards would never become writable
+                current = await self._site_state.open()
+            if current.common and not request.accept_loss:
                 raise Refused(
-                    f"{known.peer} has what it took before {name} took over: cfs failback merges "
-                    "that; --accept-loss gives it up"
+                    f"{current.peer} has unmerged changes from before the failover to "
+                    f"{name}: merge them with cfs failback, or discard them with "
+                    "--accept-loss"
                 )
-            record = SiteRecord(role=SiteRole.WRITES, peer="", term=known.term)
-            await self._standing.change(known, record)
+            record = SiteRecord(role=SiteRole.WRITES, peer="", term=current.term)
+            await self._site_state.change(current, record)
             await self._links_forget()
-        with suppress(NotFound):  # it never had a certificate in force, or has none any more
-            await self._administer(admin.Revoke(name=known.peer, role=Role.SITE.value))
-        return admin.Forgotten(name=name, peer=known.peer)
+        with suppress(NotFound):  # the site has no current certificate
+            await self._administer(admin.Revoke(name=current.peer, role=Role.SITE.value))
+        return admin.Forgotten(name=name, peer=current.peer)
 
     async def _take(self, _context: Context, request: TakeBack, _payload: Any) -> Empty:
-        """Take over because the other site asks for it."""
+        """Promote this site at the other site's request."""
         await self._replica.read()
         await self._conflicts.keep([Conflict(*pair) for pair in request.conflicts])
         name = self._replica.cluster().name
         async with self._follower.undisturbed():
-            await self._take_over(name, name, accept_loss=False)
+            await self._promote(name, name, accept_loss=False)
         return Empty()
 
-    async def _take_over(self, name: str, wanted: str, *, accept_loss: bool) -> admin.Writer:
-        known = read_site(self._replica.state)
-        if known is None:
-            raise Refused(f"{name} has no other site: cfs site invite makes one possible")
+    async def _promote(self, name: str, wanted: str, *, accept_loss: bool) -> admin.Writer:
+        current = read_site(self._replica.state)
+        if current is None:
+            raise Refused(f"{name} has no other site: add one with cfs site invite")
         if wanted != name:
-            raise Refused(f"there is no site {wanted!r}: {name} and {known.peer} are the two")
-        if known.role == SiteRole.WRITES:
-            await self._standing.open()  # which an earlier command may have left half-way
-            return admin.Writer(name=name, lost_ms=0, peer=known.peer)
+            raise Refused(f"there is no site {wanted!r}: the sites are {name} and {current.peer}")
+        if current.role == SiteRole.WRITES:
+            await self._site_state.open()  # an earlier command may have been interrupted
+            return admin.Writer(name=name, lost_ms=0, peer=current.peer)
         lost_ms = 0
         try:
             async with self._connect() as link:
-                await self._in_order(link, known)
+                await self._planned_failover(link, current)
         except Impossible:
             raise
         except CfsError as error:
-            known = read_site(self._replica.state) or known
-            if known.role != SiteRole.WRITES:
-                if known.role == SiteRole.FOLLOWS:
-                    known = await self._follower.finish()
-                if not accept_loss or not known.moment:
-                    raise self._warning(known, error) from error
-                lost_ms = self._replica.now_ms() - known.moment_ms
-                await self._remember_settings(known.term + 1)
-                await self._standing.lead(known, known.term + 1, alone=True)
+            current = read_site(self._replica.state) or current
+            if current.role != SiteRole.WRITES:
+                if current.role == SiteRole.FOLLOWS:
+                    current = await self._follower.finish()
+                if not accept_loss or not current.moment:
+                    raise self._warning(current, error) from error
+                lost_ms = self._replica.now_ms() - current.moment_ms
+                await self._remember_settings(current.term + 1)
+                await self._site_state.lead(current, current.term + 1, alone=True)
             else:
-                await self._standing.open()
-        return admin.Writer(name=name, lost_ms=lost_ms, peer=known.peer)
+                await self._site_state.open()
+        return admin.Writer(name=name, lost_ms=lost_ms, peer=current.peer)
 
-    def _warning(self, known: SiteRecord, error: CfsError) -> Refused:
-        if not known.moment:
-            return Refused(f"nothing of {known.peer} is whole here yet, and it gave none: {error}")
-        behind = span((self._replica.now_ms() - known.moment_ms) / 1000)
+    def _warning(self, current: SiteRecord, error: CfsError) -> Refused:
+        if not current.moment:
+            return Refused(
+                f"cannot fail over: the initial sync from {current.peer} is incomplete, and "
+                f"that site did not hand over: {error}"
+            )
+        behind = span((self._replica.now_ms() - current.moment_ms) / 1000)
         return Refused(
-            f"{known.peer} did not hand over ({error}). What it took in the last {behind} is not "
-            "here: run it again with --accept-loss to go on without",
-            behind_ms=self._replica.now_ms() - known.moment_ms,
+            (
+                f"{current.peer} did not hand over ({error}). Changes from the last {behind} "
+                "were not replicated: use --accept-loss to fail over anyway"
+            ),
+            behind_ms=self._replica.now_ms() - current.moment_ms,
         )
 
-    async def _in_order(self, link: Link, known: SiteRecord) -> None:
-        """Have the other site stop, bring its last moment here, write."""
-        there: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
-        if SiteRole.ASIDE in (known.role, there.role):
+    async def _planned_failover(self, link: Link, current: SiteRecord) -> None:
+        """Run a planned failover: stop the primary, replicate the rest, promote this site."""
+        remote: Site = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
+        if SiteRole.ASIDE in (current.role, remote.role):
             raise Impossible(
-                "one site keeps what the other one never had: cfs failback, at the site that "
-                "writes, merges that and changes the roles"
+                "the sites have diverged: run cfs failback at the primary to merge the "
+                "changes and swap the roles"
             )
-        if there.role == SiteRole.WRITES:
-            if not known.moment:
+        if remote.role == SiteRole.WRITES:
+            if not current.moment:
                 raise Impossible(
-                    f"nothing of {there.name} is whole here yet: wait until cfs site status names "
-                    "a moment"
+                    f"cannot fail over: the initial sync from {remote.name} is "
+                    "incomplete; check cfs site status"
                 )
-            await self._follower.bring(link, None)  # while it writes: the rest is little
-            term = max(known.term, there.term) + 1
+            await self._follower.bring(link, None)  # catch up first, to keep the write pause short
+            term = max(current.term, remote.term) + 1
             last: Moment = await link.ask("site.yield", Yield(term=term), timeout_s=YIELD_S)
-        elif there.term > known.term:  # it stopped for a takeover that was interrupted
-            term = there.term
-            last = await link.ask("site.moment", TakeMoment(shown=known.moment))
-        else:  # this site stopped, for a takeover that did not come to its end
-            await self._standing.lead(known, known.term + 1, alone=False)
+        elif remote.term > current.term:  # the other site stopped for an interrupted failover
+            term = remote.term
+            last = await link.ask("site.moment", TakeMoment(shown=current.moment))
+        else:  # this site stopped for a failover that never finished
+            await self._site_state.lead(current, current.term + 1, alone=False)
             return
-        shown = await self._follower.bring(link, last)
-        there = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
-        if (there.role, there.term) != (SiteRole.FOLLOWS, term):
-            raise Impossible(f"{there.name} writes again: somebody has undone this takeover")
-        await self._standing.lead(shown, term, alone=False)
+        published = await self._follower.bring(link, last)
+        remote = await link.ask("site.state", GetSite(), timeout_s=REACH_S)
+        if (remote.role, remote.term) != (SiteRole.FOLLOWS, term):
+            raise Impossible(
+                f"{remote.name} is the primary again: another command has undone this failover"
+            )
+        await self._site_state.lead(published, term, alone=False)

@@ -1,4 +1,4 @@
-"""A Raft host of one node whose groups apply at once, and calls that end in handlers."""
+"""Fakes: a one-node Raft host that applies immediately, and in-process RPC calls."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class InlineThreads:
 
 
 class FakeGroup:
-    """A replica that leads, or does not, as the test says."""
+    """A fake Raft replica whose leadership the test controls."""
 
     def __init__(self, group: int, node: int, voters: tuple[int, ...], machine: Any) -> None:
         self.group = group
@@ -115,7 +115,7 @@ def peer(role: str, name: str, serial: int = 0) -> Any:
 
 
 class FakeCalls:
-    """Calls by node id; messages pass through their encoding."""
+    """Routes calls to handlers by node id, encoding and decoding each message."""
 
     def __init__(self) -> None:
         self.handlers: dict[int, Mapping[str, Any]] = {}

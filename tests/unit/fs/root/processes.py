@@ -1,4 +1,4 @@
-"""Processes of a cluster over real TLS, as far as the root group goes, with clocks of their own."""
+"""Root group services of cluster processes over real TLS, each with its own clock."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 FAST = Settings(
     heartbeat_ms=200, election_ms_min=1000, election_ms_max=1500, log_bytes_max=64 << 10
 )
-"""Shorter elections end before a busy machine has run the tasks of all these processes once."""
+"""The shortest Raft timeouts that let a busy machine run all these processes in time."""
 
 
 class NoShards:
@@ -46,22 +46,22 @@ class NoShards:
 
 
 class Process:
-    """What `cfs serve meta` or `cfs serve storage` wires for the root group."""
+    """The root group components that `cfs serve meta` or `cfs serve storage` assembles."""
 
     def __init__(
         self, path: Path, *, meta: bool, clock: WallClock | None = None,
         disk: MemoryDirectory | None = None, **more: Any,
     ) -> None:  # fmt: skip
-        """`more`: what else the root group's office is given."""
+        """Assemble the process; `more` holds extra arguments for the root server."""
         self.clock = clock or SystemClock()
         self.home = NodeDirectory(path)
         self.member = self.home.membership()
-        known = self.home.load_map()
-        assert known is not None
+        cluster_map = self.home.load_map()
+        assert cluster_map is not None
         threads = TrioThreads()
         transport = MemberTransport(self.home, Counters(), clock=self.clock, threads=threads)
         self.view = ClusterView(
-            known, node_id=self.member.node_id, save=self.home.save_map, threads=threads
+            cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=threads
         )
         self.pool = Pool(
             transport=transport, resolve=self.view.resolve, epoch=lambda: self.view.epoch,
@@ -99,11 +99,11 @@ class Process:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.pool.run)
                 await nursery.start(self.view.run)
-                keeper = Renewal(
+                renewal = Renewal(
                     home=self.home, view=self.view, leader=self.leader,
                     reload=self.transport.reload, clock=self.clock, threads=TrioThreads(),
                 )  # fmt: skip
-                await nursery.start(keeper.run)
+                await nursery.start(renewal.run)
                 if self.host is not None:
                     bootstrap.start_groups(self.host, self.home)
                     await nursery.start(self.host.run)

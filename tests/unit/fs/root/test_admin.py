@@ -1,4 +1,4 @@
-"""The table of an operator's commands, what carries them out, and what travels."""
+"""The table of administrative commands, their handlers and their wire format."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WORDS = {
 
 
 def example(of: inspect.Type) -> Any:
-    """Make a value of a type: no field has its default, and a union is the last of its types."""
+    """Build a value of a type, with no default fields and the last type of each union."""
     match of:
         case inspect.StructType(cls=cls, fields=fields):
             return cls(**{field.name: example(field.type) for field in fields})
@@ -35,12 +35,14 @@ def example(of: inspect.Type) -> Any:
         case inspect.DictType(key_type=key, value_type=value):
             return {example(key): example(value)}
         case inspect.UnionType(types=types):
-            return example([one for one in types if not isinstance(one, inspect.NoneType)][-1])
+            return example(
+                [member for member in types if not isinstance(member, inspect.NoneType)][-1]
+            )
     return WORDS[type(of)]
 
 
 def described(of: inspect.Type) -> str:
-    """Write a type as it travels; `?` marks a field that may be left out."""
+    """Describe a type's wire format; `?` marks an optional field."""
     match of:
         case inspect.StructType(fields=fields):
             return " ".join(
@@ -59,11 +61,11 @@ def described(of: inspect.Type) -> str:
 
 
 def sent(message: Any) -> Any:
-    """Give a message as it arrives."""
+    """Return a message after encoding and decoding it."""
     return msgspec.msgpack.decode(msgspec.msgpack.encode(message), type=type(message))
 
 
-def test_each_command_is_carried_out_and_by_what_its_row_says(tmp_path):
+def test_every_command_has_a_handler_with_the_declared_types(tmp_path):
     make_first(tmp_path / "m1")
     data = DataPath(Mock(), Mock(), Mock())
     office = Process(tmp_path / "m1", meta=True, links=Mock(), data=data, connect=Mock()).office
@@ -75,8 +77,8 @@ def test_each_command_is_carried_out_and_by_what_its_row_says(tmp_path):
         assert (taken, by, given) == (request, str, admin.BY_REQUEST[request].answer)
 
 
-def test_what_travels_stays_as_it_was():
-    """Older programs and leaders read it. Fields may come, last and with a default."""
+def test_the_wire_format_is_unchanged():
+    """Older releases read this format, so new fields must come last and have a default."""
     lines = (
         f"{command.name}({described(inspect.type_info(command.request))})"
         f" -> {described(inspect.type_info(command.answer))}".rstrip()
@@ -86,31 +88,31 @@ def test_what_travels_stays_as_it_was():
 
 
 @pytest.mark.parametrize("command", admin.COMMANDS, ids=lambda command: command.name)
-def test_what_is_asked_and_answered_arrives(command):
-    asked = example(inspect.type_info(command.request))
-    message = sent(admin.pack(asked))
+def test_requests_and_replies_round_trip(command):
+    request = example(inspect.type_info(command.request))
+    message = sent(admin.pack(request))
     assert message.command == command.name
-    assert read_request(command, message.arguments) == asked
+    assert read_request(command, message.arguments) == request
     answer = example(inspect.type_info(command.answer))
     reply = sent(root.AdminReply(value=admin.plain(answer)))
     reply.value["newer"] = 1
-    assert admin.unpack(asked, reply) == answer
+    assert admin.unpack(request, reply) == answer
 
 
-def test_what_has_its_default_is_left_out():
-    """An older leader, which does not know it, need not refuse."""
+def test_default_arguments_are_omitted():
+    """An older leader would refuse an argument that it does not know."""
     assert admin.pack(admin.TokenCreate(role="client")).arguments == {"role": "client"}
     assert admin.pack(admin.Revoke(node="s1")).arguments == {"node": "s1"}
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ({}, "token_create: role is missing"),
         ({"role": "client", "valid": 1}, "token_create takes no 'valid'"),
         ({"role": "client", "valid_s": "1"}, "token_create: valid_s: Expected `int .*, got `str`"),
     ],
 )
-def test_a_wrong_argument_is_named(arguments, says):
-    with pytest.raises(Malformed, match=says):
+def test_a_wrong_argument_is_named(arguments, message):
+    with pytest.raises(Malformed, match=message):
         read_request(admin.BY_NAME["token_create"], arguments)

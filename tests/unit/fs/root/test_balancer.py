@@ -1,4 +1,4 @@
-"""A rebalance that nobody asked for: when it begins, when not, how fast."""
+"""Automatic rebalancing: when it starts, when it does not, and at what rate."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RATE = 5 << 20
 
 
 class Cluster:
-    """Three storage nodes with data, and a fourth that has just come."""
+    """Three storage nodes with data, and a fourth that has just joined."""
 
     def __init__(self, **settings: Any) -> None:
         self.state = MemoryStore()
@@ -31,8 +31,8 @@ class Cluster:
         self.started: list[tuple[float, str, int]] = []
         self.busy = False
         self.change(epoch=1)
-        known = records.SettingsRecord(quiet_rate=RATE, **settings)
-        self.state.put(records.SETTINGS_KEY, records.encode(known))
+        record = records.SettingsRecord(quiet_rate=RATE, **settings)
+        self.state.put(records.SETTINGS_KEY, records.encode(record))
         anything = cast("Any", self)
         plans = Plans(replica=anything, mover=anything, detector=anything, threads=anything)
         self.balancer = Balancer(replica=anything, plans=plans, keeper=anything)
@@ -92,7 +92,7 @@ def test_a_new_node_gets_its_share_once_the_cluster_is_settled() -> None:
 
 
 @pytest.mark.parametrize("why", ["off", "down", "moving"])
-def test_nothing_begins_when_it_is_off_or_a_node_is_missing_or_data_moves(why: str) -> None:
+def test_no_rebalance_starts_when_disabled_or_a_node_is_down_or_data_is_moving(why: str) -> None:
     cluster = Cluster(uneven_share=0.0 if why == "off" else 0.1)
     cluster.busy = why == "moving"
     if why == "down":
@@ -101,7 +101,7 @@ def test_nothing_begins_when_it_is_off_or_a_node_is_missing_or_data_moves(why: s
     assert not cluster.started
 
 
-def test_less_than_the_threshold_is_left_alone_but_not_members_that_share_a_rack() -> None:
+def test_small_imbalance_is_ignored_unless_members_share_a_rack() -> None:
     cluster = Cluster()
     del cluster.domains[4]
     watch(cluster, 3 * SETTLED_S)

@@ -1,4 +1,4 @@
-"""Garbage rounds: nothing referred to is deleted, everything else is, from wherever it stopped."""
+"""Garbage collection frees exactly the unreferenced segments, and resumes after any failure."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def segment(number: int) -> bytes:
 
 
 class FakeShard:
-    """What the shard's machine promises of rounds, in a few lines."""
+    """A minimal model of a shard's part in garbage collection rounds."""
 
     def __init__(self) -> None:
         self.live: set[bytes] = set()
@@ -73,12 +73,12 @@ class FakeShards:
     async def call(self, group: int, method: str, request: Internal, *, timeout_s: float) -> Any:
         shard = self._shard(group)
         assert request.read
-        asked = queries._QUERY.decode(request.command)
-        if isinstance(asked, queries.Candidates):
-            found = sorted(shard.noted)
+        query = queries._QUERY.decode(request.command)
+        if isinstance(query, queries.Candidates):
+            rows = sorted(shard.noted)
         else:
-            found = [s for s in asked.segments if s not in shard.live]
-        return InternalReply(result=queries._ENCODER.encode(queries.Segments(tuple(found))))
+            rows = [s for s in query.segments if s not in shard.live]
+        return InternalReply(result=queries._ENCODER.encode(queries.Segments(tuple(rows))))
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
@@ -111,14 +111,14 @@ class Disks:
             return meta_api.Empty()
 
         def listing(_c: Any, request: store.ListFragments, _p: Any) -> store.ListFragmentsReply:
-            found = [
+            rows = [
                 store.FragmentInfo(
                     segment=s, index=0, data=2, parity=1, segment_length=1, length=1, age_s=999
                 )
                 for s in sorted(self.held[node])
                 if s > request.after
             ]
-            return store.ListFragmentsReply(fragments=tuple(found), end=True)
+            return store.ListFragmentsReply(fragments=tuple(rows), end=True)
 
         def forget(_c: Any, request: ForgetEntries, _p: Any) -> meta_api.Empty:
             self.withheld.setdefault(node, set()).update(request.segments)
@@ -149,7 +149,7 @@ class Bench:
         self.collector = self.make()
 
     def make(self) -> Collector:
-        """A new leader's collector."""
+        """Create a collector as a new leader would."""
         c = self.cluster
         sweep = Sweep(view=c.view, shards=self.shards, calls=c.calls)
         return Collector(
@@ -162,7 +162,7 @@ class Bench:
         return rounds.read_rounds(self.cluster.replica.state)
 
 
-def run(tmp_path: Path, story: Callable[[Bench], Awaitable[None]]) -> None:
+def run(tmp_path: Path, scenario: Callable[[Bench], Awaitable[None]]) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path / "m1")
         await cluster.make()
@@ -170,13 +170,13 @@ def run(tmp_path: Path, story: Callable[[Bench], Awaitable[None]]) -> None:
         for number, node in enumerate(nodes, 1):
             await cluster.beat(node, f"s{number}")
         await cluster.settle()
-        await story(Bench(cluster, nodes))
+        await scenario(Bench(cluster, nodes))
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_noted_garbage_is_freed_and_the_rest_stays(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_unreferenced_candidates_are_freed_and_other_segments_stay(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         one, two, three = segment(1), segment(2), segment(3)
         b.disks.fill(one, two, three)
         b.shards.shards[0].noted = {one, two}
@@ -186,11 +186,11 @@ def test_noted_garbage_is_freed_and_the_rest_stays(tmp_path: Path) -> None:
         assert all(s.gone == {one} for s in b.shards.shards)
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_the_index_stops_offering_a_segment_before_its_round(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         one, two = segment(1), segment(2)
         b.disks.fill(one, two)
         b.shards.shards[0].noted = {one, two}
@@ -211,11 +211,11 @@ def test_the_index_stops_offering_a_segment_before_its_round(tmp_path: Path) -> 
         assert b.disks.all() == {two}
         assert all(held == {one} for held in b.disks.withheld.values())
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_nobody_waits_for_room_when_disks_are_nearly_full(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_collection_skips_its_delays_when_disks_are_nearly_full(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         b.nearly_full = True
         async with trio.open_nursery() as nursery:
             nursery.start_soon(b.collector.run)
@@ -226,11 +226,11 @@ def test_nobody_waits_for_room_when_disks_are_nearly_full(tmp_path: Path) -> Non
             assert not b.disks.all()
             nursery.cancel_scope.cancel()
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_what_is_found_in_the_index_meanwhile_is_left_alone(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_a_segment_referenced_during_the_grace_period_is_kept(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1))
         b.shards.shards[0].noted = {segment(1)}
         async with trio.open_nursery() as nursery:
@@ -241,11 +241,11 @@ def test_what_is_found_in_the_index_meanwhile_is_left_alone(tmp_path: Path) -> N
         assert b.rounds() == []
         assert all(not s.gone for s in b.shards.shards)
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_nothing_is_taken_for_garbage_while_restored_data_is_looked_for(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_nothing_is_collected_while_restored_data_is_being_relinked(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         names = {segment(n) for n in range(1, 5)}
         condemned, noted, orphan, named = sorted(names)
         b.disks.fill(*names)
@@ -260,26 +260,26 @@ def test_nothing_is_taken_for_garbage_while_restored_data_is_looked_for(tmp_path
         assert b.disks.all() == names
         assert b.rounds() == []
         assert not any(shard.condemned for shard in b.shards.shards)
-        b.shards.shards[1].live = {orphan}  # found again
+        b.shards.shards[1].live = {orphan}  # relinked
         b.held = False
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {orphan}
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_orphans_on_storage_are_found(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1), segment(2))
         b.shards.shards[1].live = {segment(1)}
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {segment(1)}
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_orphans_are_found_while_garbage_never_ends(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_orphans_are_found_despite_a_constant_supply_of_garbage(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(b.collector.run)
             await trio.sleep(1)
@@ -291,13 +291,13 @@ def test_orphans_are_found_while_garbage_never_ends(tmp_path: Path) -> None:
             assert segment(1) not in b.disks.all()
             nursery.cancel_scope.cancel()
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_what_is_named_is_freed_at_the_next_pass_unless_something_refers_to_it(
+def test_queued_segments_are_freed_in_the_next_pass_unless_referenced(
     tmp_path: Path,
 ) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1), segment(2), segment(3))
         b.shards.shards[0].noted = {segment(1)}
         b.shards.shards[1].live = {segment(2)}
@@ -306,11 +306,11 @@ def test_what_is_named_is_freed_at_the_next_pass_unless_something_refers_to_it(
         assert b.disks.all() == {segment(2), segment(3)}
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_a_reference_made_meanwhile_withdraws_the_round(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1), segment(2))
         b.shards.shards[0].noted = {segment(1), segment(2)}
 
@@ -320,16 +320,16 @@ def test_a_reference_made_meanwhile_withdraws_the_round(tmp_path: Path) -> None:
 
         b.shards.before = refer
         await b.collector.collect(sweep=False)
-        # Round 1 was withdrawn, round 2 took what was free in it.
+        # Round 1 was withdrawn; round 2 collected its unreferenced segment.
         assert b.disks.all() == {segment(1)}
         assert b.shards.shards[1].closed == 1
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_nothing_is_deleted_when_the_round_does_not_stand(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+def test_nothing_is_deleted_when_a_shard_does_not_confirm_the_round(tmp_path: Path) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1))
         b.shards.shards[0].noted = {segment(1)}
 
@@ -342,11 +342,11 @@ def test_nothing_is_deleted_when_the_round_does_not_stand(tmp_path: Path) -> Non
         assert b.disks.all() == {segment(1)}
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_a_down_node_owes_the_deletion(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         c = b.cluster
         b.disks.fill(segment(1))
         b.shards.shards[0].noted = {segment(1)}
@@ -367,11 +367,11 @@ def test_a_down_node_owes_the_deletion(tmp_path: Path) -> None:
         assert b.disks.all() == set()
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_a_silent_node_that_is_in_is_waited_for(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1))
         b.shards.shards[0].noted = {segment(1)}
         del b.cluster.calls.handlers[4]
@@ -383,14 +383,14 @@ def test_a_silent_node_that_is_in_is_waited_for(tmp_path: Path) -> None:
         assert b.disks.all() == set()
         assert b.rounds() == []
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 @pytest.mark.parametrize("what", ["shard", "root"])
 def test_every_interruption_is_resumed(tmp_path: Path, what: str) -> None:
-    """Fail the nth step, n = 1, 2, ...: a new leader's collector finishes what was begun."""
+    """Fail the nth step for every n; a new leader's collector must finish the round."""
 
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         for nth in range(1, 30):
             doomed, kept = segment(2 * nth), segment(2 * nth + 1)
             b.disks.fill(doomed, kept)
@@ -417,13 +417,13 @@ def test_every_interruption_is_resumed(tmp_path: Path, what: str) -> None:
             assert not any(s.condemned.keys() - s.gone for s in b.shards.shards)
             if clean:
                 return
-        raise AssertionError("no run was ever whole")
+        raise AssertionError("no run finished without a failure")
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_the_worker_survives_failures(tmp_path: Path) -> None:
-    async def story(b: Bench) -> None:
+    async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1))
         b.shards.shards[0].noted = {segment(1)}
         b.shards.shards[1].down = True
@@ -436,4 +436,4 @@ def test_the_worker_survives_failures(tmp_path: Path) -> None:
         assert b.worker.last_error == ""
         assert b.disks.all() == set()
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)

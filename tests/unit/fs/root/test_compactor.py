@@ -1,4 +1,4 @@
-"""Compaction on real shards in memory: what is dead goes, nothing else changes for anybody."""
+"""Compaction on real in-memory shards frees dead bytes and changes nothing visible."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ class Cluster:
         self.withheld: set[bytes] = set()
         self.old_software = False
         self.fail_at = -1
-        """Which of the next steps fails; -1: none."""
+        """The number of steps until an injected failure; -1 for none."""
         self.sequence = 1000
         self.form = Profile(2, 1)
-        """Of the segments that are written."""
+        """The erasure profile of newly written segments."""
         self.worker = Worker("compactor", "m1")
         self.state = SimpleNamespace(get=lambda _key: None)
         me = cast("Any", self)
@@ -58,7 +58,7 @@ class Cluster:
             nearly_full=lambda: False, held=lambda: False,
         )  # fmt: skip
 
-    # --- what the compactor sees
+    # --- the compactor's dependencies
 
     def cluster(self) -> Any:
         return SimpleNamespace(profile=Profile(2, 1), shard_count=2)
@@ -110,7 +110,7 @@ class Cluster:
         if self.fail_at == 0:
             raise Unavailable("injected")
 
-    # --- what clients do
+    # --- client operations
 
     def store(self, chunks: Sequence[Sealed]) -> list[ChunkRef]:
         whole, rows = container.build(chunks)
@@ -124,7 +124,7 @@ class Cluster:
         ]  # fmt: skip
 
     def written(self, *sizes: int) -> list[Extent]:
-        """Store fresh chunks as one segment; give extents that lie side by side."""
+        """Store new chunks as one segment and return adjacent extents for them."""
         blobs = [self.chance.randbytes(size) for size in sizes]
         chunks = [Sealed(ChunkId(self.chance.randbytes(32)), 1, len(b), b) for b in blobs]
         extents, offset = [], 0
@@ -180,7 +180,7 @@ def test_a_busy_file_takes_one_and_a_half_times_its_size() -> None:
     check(cluster.world)
 
 
-def test_what_changes_is_left_alone_until_it_rests() -> None:
+def test_a_segment_is_compacted_only_after_it_stops_changing() -> None:
     cluster = Cluster()
     ino = file(cluster.world)
     commit(cluster.world, ino, *cluster.written(*[CHUNK] * 10))
@@ -203,7 +203,7 @@ def test_a_segment_with_a_quarter_dead_is_good_enough() -> None:
     assert set(cluster.segments) == before
 
 
-def test_a_segment_that_is_mostly_its_head_is_left_alone() -> None:
+def test_a_segment_that_is_mostly_header_is_not_compacted() -> None:
     cluster = Cluster()
     cluster.form = Profile(1, 1)
     commit(cluster.world, file(cluster.world), *cluster.written(35))
@@ -212,7 +212,7 @@ def test_a_segment_that_is_mostly_its_head_is_left_alone() -> None:
     assert cluster.sequence == sequence
 
 
-def test_copies_are_not_written_for_ever_where_full_disks_allow_no_other_form() -> None:
+def test_compaction_backs_off_when_full_disks_force_replication() -> None:
     cluster = Cluster()
     cluster.cluster = lambda: SimpleNamespace(profile=Profile(4, 1), shard_count=2)
     cluster.form = Profile(1, 1)
@@ -226,7 +226,7 @@ def test_copies_are_not_written_for_ever_where_full_disks_allow_no_other_form() 
     assert 0 < cluster.sequence - sequence <= 4
 
 
-def test_small_files_whose_neighbours_went_are_packed_anew() -> None:
+def test_small_files_are_repacked_after_others_in_their_segment_are_deleted() -> None:
     cluster = Cluster()
     extents = cluster.written(*[900] * 600)
     inos = [file(cluster.world, b"f%d" % n) for n in range(len(extents))]
@@ -241,7 +241,7 @@ def test_small_files_whose_neighbours_went_are_packed_anew() -> None:
     assert {ino: cluster.bytes_of(ino) for ino in inos[::7]} == want
 
 
-def test_snapshots_and_clones_keep_what_they_show() -> None:
+def test_snapshots_and_clones_keep_their_data() -> None:
     cluster = Cluster()
     world, ino, clone = cluster.world, file(cluster.world), file(cluster.world, b"clone")
     cluster.busy(ino, 5)
@@ -262,8 +262,8 @@ def test_snapshots_and_clones_keep_what_they_show() -> None:
     check(world)
 
 
-def test_every_interruption_loses_nothing_and_is_made_good() -> None:
-    """Fail the nth step, n = 1, 2, ...: the next turn, or leader, does it all."""
+def test_interrupted_compaction_loses_nothing_and_resumes() -> None:
+    """Fail the nth step for every n; the next pass or leader must finish the compaction."""
     for nth in range(1, 200):
         cluster = Cluster()
         ino = file(cluster.world)
@@ -280,7 +280,7 @@ def test_every_interruption_loses_nothing_and_is_made_good() -> None:
         assert sum(len(cluster.segments[s]) for s in live) <= 1.5 * len(before)
         if whole:
             return
-    raise AssertionError("no run was ever whole")
+    raise AssertionError("no run finished without a failure")
 
 
 def test_shards_with_older_software_are_waited_for() -> None:
@@ -298,7 +298,7 @@ def test_shards_with_older_software_are_waited_for() -> None:
 
 
 @pytest.mark.parametrize("hole", [False, True])
-def test_ranges_to_write_again_keep_holes(hole: bool) -> None:  # noqa: FBT001
+def test_rechunked_ranges_preserve_holes(hole: bool) -> None:  # noqa: FBT001
     cluster = Cluster()
     ino = file(cluster.world)
     first = cluster.written(3 * CHUNK)
@@ -306,9 +306,9 @@ def test_ranges_to_write_again_keep_holes(hole: bool) -> None:  # noqa: FBT001
     patch = replace(cluster.written(CHUNK)[0], offset=CHUNK)
     commit(cluster.world, ino, Extent(offset=CHUNK, length=CHUNK) if hole else patch)
     cluster.world.op(SetAttr(ino=ino, size=2 * CHUNK + 10))
-    found = ranges(layout(cluster.world, ino), {(first[0].segment, first[0].at)})
+    result = ranges(layout(cluster.world, ino), {(first[0].segment, first[0].at)})
     end = 2 * CHUNK + 10
-    assert found == ([(0, CHUNK), (2 * CHUNK, end)] if hole else [(0, end)])
+    assert result == ([(0, CHUNK), (2 * CHUNK, end)] if hole else [(0, end)])
 
 
 def test_a_segment_of_later_software_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Replicas are compared on time, each group on disk in its turn, whoever leads."""
+"""Replicas are compared on schedule, on disk too, regardless of leader changes."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ GROUPS = tuple(ShardPlacement(group=n, voters=(1, 2, 3)) for n in range(9))
 
 
 class World:
-    """Replicas that agree until told otherwise, and a date."""
+    """A fake clock, and fake replicas that agree unless the test queues a verdict."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[int, bool]] = []
+        self.compared: list[tuple[int, bool]] = []
         self.noted: list[Any] = []
         self.verdicts: list[Verdict | Exception] = []
         self.start_s = 1_700_000_000.0
@@ -33,7 +33,7 @@ class World:
     async def compare(self, group: Any, *, recount: bool, log: bool, repair: bool) -> Verdict:
         assert repair
         assert recount or not log
-        self.asked.append((group.group, recount))
+        self.compared.append((group.group, recount))
         answer = self.verdicts.pop() if self.verdicts else Verdict()
         if isinstance(answer, Exception):
             raise answer
@@ -64,16 +64,16 @@ def test_every_group_is_read_in_half_the_time_however_often_the_leader_changes()
             await lead(world.leader(worker), DAY_S / 2)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert {group for group, recount in world.asked if recount} == set(range(9))
-    hourly = sum(1 for group, _ in world.asked if group == 0)
+    assert {group for group, recount in world.compared if recount} == set(range(9))
+    hourly = sum(1 for group, _ in world.compared if group == 0)
     assert 7 * 24 - 14 <= hourly <= 7 * 24 + 14
 
 
-def test_what_is_found_is_remembered_and_no_failure_ends_it() -> None:
+def test_findings_are_recorded_and_errors_do_not_stop_the_worker() -> None:
     world = World()
-    found = Finding(kind="replica", key="replica m2 group 0", where="m2", detail="differs")
-    world.verdicts = [Verdict(findings=[found]), Unavailable("nobody is there")]
+    finding = Finding(kind="replica", key="replica m2 group 0", where="m2", detail="differs")
+    world.verdicts = [Verdict(findings=[finding]), Unavailable("no replica responds")]
     worker = Worker("replicas", "m1")
     trio.run(lead, world.leader(worker), 4000.0, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert [c.findings for c in world.noted] == [(found,)]
+    assert [c.findings for c in world.noted] == [(finding,)]
     assert not worker.last_error

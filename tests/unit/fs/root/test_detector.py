@@ -1,4 +1,4 @@
-"""Failure detection: patience, return, grace and its guards, all on the leader's own clock."""
+"""Failure detection: timeouts, returning nodes, the grace period and its safeguards."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ class Watch:
             self.detector.beat(self.now, Heartbeat(node_id=node, epoch=1, started_ms=0))
 
     def run(self, seconds: float, *beating: int) -> list[StateChange]:
-        """Look twice a second and apply what is found, as the root group would."""
-        found: list[StateChange] = []
+        """Poll twice a second and apply the state changes, as the root group would."""
+        changes: list[StateChange] = []
         for _ in range(int(seconds * 2)):
             self.now += 0.5
             self.beat(*beating)
@@ -49,8 +49,8 @@ class Watch:
                     old.node.role,
                     NodeState(change.new) if change.settled else old.resting,
                 )
-                found.append(change)
-        return found
+                changes.append(change)
+        return changes
 
     def states(self) -> dict[int, str]:
         return {n: r.node.state.value for n, r in self.records.items()}
@@ -78,14 +78,14 @@ def test_a_draining_node_returns_draining() -> None:
     assert watch.states() == {1: "draining"}
 
 
-def test_a_new_leader_gives_everybody_time() -> None:
+def test_a_new_leader_waits_a_full_timeout() -> None:
     watch = Watch(_record(1), _record(2))
     watch.run(30, 1, 2)
     watch.detector.begin(watch.now)
     assert watch.run(2.5) == []
 
 
-def test_time_the_leader_stood_still_counts_for_nobody() -> None:
+def test_a_leader_stall_does_not_count_against_nodes() -> None:
     watch = Watch(_record(1), _record(2))
     watch.run(5, 1, 2)
     watch.now += 60
@@ -109,20 +109,20 @@ def test_never_out_below_the_domains_the_profile_needs() -> None:
     assert watch.states()[3] == "down"
 
 
-def test_many_at_once_are_a_network_fault() -> None:
+def test_many_simultaneous_failures_are_treated_as_a_network_fault() -> None:
     watch = Watch(*(_record(n) for n in range(1, 9)))
     watch.run(700, 1, 2, 3, 4, 5)
     assert list(watch.states().values()).count("down") == 3
     assert "out" not in watch.states().values()
 
 
-def test_meta_nodes_keep_three() -> None:
+def test_no_metadata_node_is_marked_out_if_fewer_than_three_would_remain() -> None:
     metas = [_record(n, role=Role.META) for n in (1, 2, 3)]
     watch = Watch(*metas)
     watch.run(700, 1, 2)
     assert watch.states()[3] == "down"
 
 
-def test_an_operators_out_stays_out() -> None:
+def test_a_node_that_an_operator_marked_out_stays_out() -> None:
     watch = Watch(_record(1, NodeState.OUT, resting=NodeState.OUT))
     assert watch.run(2, 1) == []

@@ -1,4 +1,4 @@
-"""A drain waits a bounded time for nodes that were heard of a moment ago, and says for whom."""
+"""A drain waits a limited time for nodes that recently went down, and names them."""
 
 from __future__ import annotations
 
@@ -92,16 +92,18 @@ def test_a_drain_is_refused_when_another_node_is_down_for_long_and_names_it() ->
     async def main() -> None:
         cluster.redundancy.check_drain({"node": "s4"})
         cluster.down(2, DOWN_WAIT_S + 1)
-        with pytest.raises(Refused, match=r"2 failure domains are .*down: s2: start that, or add"):
+        with pytest.raises(
+            Refused, match=r"2 failure domains are .*down: s2: start those nodes, or add"
+        ):
             cluster.redundancy.check_drain({"node": "s4"})
-        with pytest.raises(Refused, match="s2 is down: start it, or let another node join"):
+        with pytest.raises(Refused, match="s2 is down: start it, or add a replacement node"):
             cluster.redundancy.check_drain({"node": "s2"})
 
     trio.run(main)
 
 
 @pytest.mark.parametrize("name", ["s4", "s2"])
-def test_a_drain_waits_for_a_node_that_was_there_a_moment_ago(name: str) -> None:
+def test_a_drain_waits_for_a_node_that_just_went_down(name: str) -> None:
     cluster = Cluster()
     cluster.down(2, 4)
 
@@ -120,7 +122,7 @@ def test_a_drain_waits_for_a_node_that_was_there_a_moment_ago(name: str) -> None
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_the_wait_of_a_drain_ends() -> None:
+def test_a_waiting_drain_times_out() -> None:
     cluster = Cluster()
     cluster.down(2, 4)
 
@@ -145,8 +147,8 @@ def test_a_rebalance_keeps_the_share_of_a_node_that_is_down_for_a_moment() -> No
     trio.run(main)
 
 
-def test_what_another_loss_endangers_is_repaired_next() -> None:
-    """Though the plan of before would go on with groups that have lost one member."""
+def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
+    """The original plan would have continued with groups that lost only one member."""
     cluster = Cluster(nodes=9)
     lists = [(1, 2, 4), (1, 3, 5)] * 2 * BATCH_GROUPS
     cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]
@@ -172,8 +174,8 @@ def test_what_another_loss_endangers_is_repaired_next() -> None:
     assert (batches[1], batches[3]) == ({(1, 3, 5)}, {(1, 2, 4)})
 
 
-def test_what_another_job_moved_meanwhile_is_planned_anew() -> None:
-    """Two drains at once, each with a plan from before the other's last batch."""
+def test_groups_moved_by_another_job_are_replanned() -> None:
+    """Concurrent drains each hold a plan that predates the others' last batch."""
     cluster = Cluster(nodes=6)
     lists = [(1, 2, 3)] * 2 * BATCH_GROUPS
     cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""What `cfs status` and the metrics say of the other site."""
+"""The replication state in `cfs status` and the metrics."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ PERIOD_S = 60.0
 FRESH = {"moment": 7, "moment_ms": 89 * MINUTE_MS}
 
 
-def assess(observed=None, controls=None, **known):
-    """Give the state of site b, which follows site a unless `role` says otherwise."""
+def assess(observed=None, controls=None, **fields):
+    """Return the replication state of site b, a secondary of a unless `role` is given."""
     kv = MemoryStore()
-    kv.put(SITE_KEY, records.encode(SiteRecord(peer="a", **{"role": SiteRole.FOLLOWS, **known})))
+    kv.put(SITE_KEY, records.encode(SiteRecord(peer="a", **{"role": SiteRole.FOLLOWS, **fields})))
     set_replication(kv, controls or SetReplication())
     return exposure.assess(kv, "b", 90 * MINUTE_MS, observed or Observed())
 
@@ -31,35 +31,35 @@ def peer(**report):
     return Observed(peer=Site(name="a", role="", term=1, **report))
 
 
-def said(**known):
-    state = assess(Observed(trouble="a does not answer"), **known)
+def messages(**fields):
+    state = assess(Observed(trouble="a does not answer"), **fields)
     return [str(p) for p in exposure.notes(state, PERIOD_S)]
 
 
 def test_a_site_is_late_after_some_periods():
-    assert said(moment=7, moment_ms=86 * MINUTE_MS) == []
-    (late,) = said(moment=7, moment_ms=30 * MINUTE_MS)
-    assert "nothing went over for 1 h" in late
+    assert messages(moment=7, moment_ms=86 * MINUTE_MS) == []
+    (late,) = messages(moment=7, moment_ms=30 * MINUTE_MS)
+    assert "replication to b stalled 1 h ago" in late
 
 
-def test_a_site_that_never_got_anything_says_why():
-    assert said() == ["this site has nothing whole of a yet: a does not answer"]
+def test_a_failing_initial_sync_reports_its_error():
+    assert messages() == ["the initial sync from a is incomplete: a does not answer"]
     assert exposure.notes(assess(), PERIOD_S) == ()
 
 
-def test_what_was_set_aside_is_not_late():
-    assert said(role=SiteRole.ASIDE) == []
+def test_a_diverged_site_is_not_reported_as_stalled():
+    assert messages(role=SiteRole.ASIDE) == []
 
 
 @pytest.mark.parametrize(
-    ("known", "start"),
+    ("fields", "start"),
     [
         ({"role": SiteRole.ASIDE}, "a took over from b"),
         ({"role": SiteRole.WRITES, "common": 3}, "b took over from a"),
     ],
 )
-def test_both_sites_report_unmerged_changes(known, start):
-    state = assess(**known, **FRESH)
+def test_both_sites_report_unmerged_changes(fields, start):
+    state = assess(**fields, **FRESH)
     (problem,) = exposure.troubles(state)
     assert problem.kind == kinds.FAILBACK_DUE
     assert problem.startswith(start)
@@ -100,9 +100,9 @@ def test_the_lower_rate_limit_applies(own, other, limit):
 
 
 def test_the_lag_is_a_metric_from_the_first_recovery_point_on():
-    def text(**known):
+    def text(**fields):
         page = Page()
-        show_replication(page, assess(**known), 12)
+        show_replication(page, assess(**fields), 12)
         return page.text()
 
     assert "\ncfs_site_lag_seconds 60.0\n" in text(**FRESH)

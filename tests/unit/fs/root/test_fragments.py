@@ -1,4 +1,4 @@
-"""What the root leader says of fragments: lost is only what stays away."""
+"""The root leader reports a segment as lost only if its fragments stay missing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SEGMENT = b"s" * 16
 def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_to(
     holders: tuple[int, ...], lost: int
 ) -> None:
-    """One that was on its way while it was listed is whole by then."""
+    """A segment that was being written during the listing is complete once referenced."""
     nodes = [SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in (1, 2, 3)]
     view = SimpleNamespace(
         map=SimpleNamespace(nodes=nodes), node=lambda n: nodes[n - 1] if n else None

@@ -1,4 +1,4 @@
-"""What is asked about the whole namespace costs as much as there is of it, not more."""
+"""The cost of fsck and of path lookups grows only linearly with the namespace."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from tests.unit.fs.root.fakes import FixedClock
 
 
 class Shards:
-    """The leaders of a world's only shard."""
+    """Routes calls to the test world's only shard and counts them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.asked: Counter[str] = Counter()
+        self.call_counts: Counter[str] = Counter()
         self.silent = 0
-        """So many questions find no leader."""
+        """The number of upcoming calls that find no leader."""
 
     async def call(self, _group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         assert timeout_s
@@ -43,9 +43,9 @@ class Shards:
             self.silent -= 1
             raise Unavailable("an election")
         if method != "meta.internal":
-            self.asked[method] += 1
+            self.call_counts[method] += 1
             return await self.world.serve(1, method, request, None)  # type: ignore[arg-type]
-        self.asked[type(msgspec.msgpack.decode(request.command)[0]).__name__] += 1
+        self.call_counts[type(msgspec.msgpack.decode(request.command)[0]).__name__] += 1
         return InternalReply(result=queries.answer(self.world.shared.state, request.command))
 
 
@@ -54,7 +54,7 @@ async def nothing(*_words: Any) -> str:
 
 
 async def check(world: World, shards: Shards) -> dict[str, Any]:
-    """Run the job; give its result."""
+    """Run the fsck job and return its result."""
     view: Any = SimpleNamespace(map=world.map)
     replica: Any = SimpleNamespace(propose=nothing)
     job = FsckJob(
@@ -68,42 +68,44 @@ async def check(world: World, shards: Shards) -> dict[str, Any]:
     return await job.run(record, JobContext(record, Pace(lambda: 0, lambda: False)))
 
 
-def test_tallies_are_those_of_all_names(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tallies_count_every_directory_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tallies, "RUN", 37)
     monkeypatch.setattr(tallies, "BLOCK", 5)
-    chance = random.Random(4)
+    rng = random.Random(4)
     wanted: dict[int, Links] = {}
-    found = Tallies()
+    counter = Tallies()
     for _ in range(3000):
-        parent, ino = chance.randrange(1, 99), chance.randrange(1 << 62) % 700 + 1
+        parent, ino = rng.randrange(1, 99), rng.randrange(1 << 62) % 700 + 1
         kind = stat.S_IFDIR if ino % 5 == 0 else stat.S_IFREG
-        found.count(parent, ino, kind, named=True, above=True)
+        counter.count(parent, ino, kind, named=True, above=True)
         seen = wanted.setdefault(ino, Links())
         seen.names, seen.kind = seen.names + 1, kind
         above = wanted.setdefault(parent, Links())
         above.entries += 1
         above.subdirectories += kind == stat.S_IFDIR
-    assert {ino: found.of(ino) for ino in range(1, 800)} == {
+    assert {ino: counter.of(ino) for ino in range(1, 800)} == {
         ino: wanted.get(ino, Links()) for ino in range(1, 800)
     }
-    found.close()
+    counter.close()
 
 
-def test_ten_times_the_inodes_are_ten_times_the_questions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_queries_is_linear_in_the_number_of_inodes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(tallies, "RUN", 100)
     monkeypatch.setattr(fsck, "AGAIN_S", 0.1)
-    asked: list[int] = []
+    call_counts: list[int] = []
 
     async def scenario(world: World) -> None:
         files = await world.client("a")
-        made = 0
+        created = 0
         for inodes in (200, 2000):
-            while made < inodes:
-                folder = await files.mkdir(ROOT_INO, b"d%d" % made, 0o755)
+            while created < inodes:
+                folder = await files.mkdir(ROOT_INO, b"d%d" % created, 0o755)
                 for number in range(99):
                     fh, _ = await files.create_file(folder.ino, b"%d" % number, 0o644, os.O_RDWR)
                     await files.release(fh)
-                made += 100
+                created += 100
             await files.sync()
             shards = Shards(world)
             shards.silent = 3
@@ -111,8 +113,8 @@ def test_ten_times_the_inodes_are_ten_times_the_questions(monkeypatch: pytest.Mo
             assert result == {
                 "findings": 0, "mended": 0, "inodes": inodes + 1, "names": inodes
             }  # fmt: skip
-            asked.append(shards.asked.total())
-        assert asked[1] <= 10 * asked[0]
+            call_counts.append(shards.call_counts.total())
+        assert call_counts[1] <= 10 * call_counts[0]
         state = world.shared.state
         key = keys.inode(folder.ino)
         wrong = msgspec.structs.replace(INODE.decode(state.get(key)), nlink=7)
@@ -126,18 +128,18 @@ def test_paths_that_are_known_are_confirmed_without_reading_directories() -> Non
     async def scenario(world: World) -> None:
         files = await world.client("a")
         home = await files.mkdir(ROOT_INO, b"home", 0o755)
-        known = {
+        last_paths = {
             (await files.mkdir(home.ino, b"u%d" % number, 0o755)).ino: f"/home/u{number}"
             for number in range(50)
         }
         await files.rename(home.ino, b"u7", ROOT_INO, b"moved")
         await files.sync()
-        moved = next(ino for ino, path in known.items() if path == "/home/u7")
+        moved = next(ino for ino, path in last_paths.items() if path == "/home/u7")
         shards = Shards(world)
         view: Any = SimpleNamespace(map=world.map)
-        found = await Paths(view=view, shards=shards).paths_of(known)
-        assert found == known | {moved: "/moved"}
-        assert shards.asked["meta.lookup"] == len(known) + 1
-        assert shards.asked.total() < len(known) + 5
+        paths = await Paths(view=view, shards=shards).paths_of(last_paths)
+        assert paths == last_paths | {moved: "/moved"}
+        assert shards.call_counts["meta.lookup"] == len(last_paths) + 1
+        assert shards.call_counts.total() < len(last_paths) + 5
 
     run(scenario, seeds=1)

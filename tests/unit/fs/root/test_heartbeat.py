@@ -1,4 +1,4 @@
-"""A node says in its log, once, that the root leader shut it out or is out of reach."""
+"""A node logs once that the root leader rejects it or is unreachable."""
 
 from typing import ClassVar
 
@@ -32,7 +32,7 @@ class Leader:
         return HeartbeatReply(epoch=request.epoch)
 
 
-def test_a_node_that_is_too_old_for_the_cluster_ends_saying_so():
+def test_a_node_that_is_too_old_for_the_cluster_exits_with_an_error():
     leader = Leader()
     leader.error = DeadlineExceeded("no root leader answered", refused=False, outdated=True)
     sender = HeartbeatSender(node_id=1, view=View(), leader=leader, started_ms=0, version="1")
@@ -47,7 +47,7 @@ def test_a_node_that_is_too_old_for_the_cluster_ends_saying_so():
         (Unavailable("no way there"), SILENCE_S, "root_out_of_reach"),
     ],
 )
-def test_trouble_is_told_once_and_its_end_too(error, after_s, event):
+def test_an_outage_and_its_end_are_each_logged_once(error, after_s, event):
     leader = Leader()
     sender = HeartbeatSender(node_id=1, view=View(), leader=leader, started_ms=0, version="1")
 

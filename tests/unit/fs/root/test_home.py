@@ -1,4 +1,4 @@
-"""What a node's own directory remembers."""
+"""The state that a node's directory persists."""
 
 from __future__ import annotations
 

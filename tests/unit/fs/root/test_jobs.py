@@ -26,7 +26,7 @@ STEPS = 5
 
 
 class World:
-    """One root replica that leads; `seen` is where each run of the kind began."""
+    """A leading root replica; `seen` holds the cursor at which each job run started."""
 
     def __init__(self) -> None:
         self.host = FakeHost(1)
@@ -37,9 +37,9 @@ class World:
         self.gate.set()
 
     async def make(self) -> None:
-        known: Any = None
+        nothing: Any = None
         self.replica = RootReplica(self.host, ClusterView.__new__(ClusterView))
-        self.replica.sync = lambda: known  # type: ignore[method-assign]
+        self.replica.sync = lambda: nothing  # type: ignore[method-assign]
         await self.replica.propose(CREATE)
 
     def leader(self, *, busy: bool = False) -> Jobs:
@@ -79,37 +79,37 @@ async def _until(jobs: Jobs, number: int, state: str) -> admin.Job:
             await trio.sleep(0.1)
 
 
-def play(story: Callable[[World, Jobs], Awaitable[None]]) -> World:
-    """Run a story with a leader running, on virtual time."""
-    made: list[World] = []
+def play(scenario: Callable[[World, Jobs], Awaitable[None]]) -> World:
+    """Run a scenario on virtual time while a job runner is active."""
+    worlds: list[World] = []
 
     async def main() -> None:
         world = World()
-        made.append(world)
+        worlds.append(world)
         await world.make()
         jobs = world.leader()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(jobs.run)
-            await story(world, jobs)
+            await scenario(world, jobs)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    return made[0]
+    return worlds[0]
 
 
 def test_a_job_runs_to_its_end_and_keeps_its_result() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         number = await jobs.start("count", {}, started_by="me")
         job = await _until(jobs, number, "done")
         assert (job.done, job.total, job.result) == (STEPS, STEPS, {"steps": STEPS})
         assert machine.read_job(world.replica.state, number).cursor == b"5"
         assert jobs.worker_states() == []
 
-    assert play(story).seen == [b""]
+    assert play(scenario).seen == [b""]
 
 
-def test_pause_keeps_the_cursor_and_resume_goes_on_there() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_resume_continues_at_the_cursor_saved_by_pause() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         number = await jobs.start("count", {}, started_by="me")
         await trio.sleep(1.2)
         await jobs.control(number, state="paused")
@@ -121,33 +121,36 @@ def test_pause_keeps_the_cursor_and_resume_goes_on_there() -> None:
         with pytest.raises(Refused, match="done"):
             await jobs.control(number, state="paused")
 
-    assert play(story).seen == [b"", b"2"]
+    assert play(scenario).seen == [b"", b"2"]
 
 
-def test_what_may_pass_is_tried_again_and_what_may_not_fails_until_resumed() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_transient_errors_are_retried_and_others_fail_the_job_until_resumed() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         world.fail = Unavailable("not now")
         number = await jobs.start("count", {}, started_by="me")
         await _until(jobs, number, "done")
         assert world.seen == [b"", b"3"]
-        for error, said in ((Refused("never"), "never"), (ValueError("a bug"), "internal error")):
+        for error, message in (
+            (Refused("never"), "never"),
+            (ValueError("a bug"), "internal error"),
+        ):
             world.fail = error
             number = await jobs.start("count", {}, started_by="me")
             job = await _until(jobs, number, "failed")
-            assert said in job.last_error
+            assert message in job.last_error
             await jobs.control(number, state="running")
             assert (await _until(jobs, number, "done")).last_error == ""
 
-    play(story)
+    play(scenario)
 
 
-def test_the_next_leader_goes_on_from_the_cursor() -> None:
+def test_the_next_leader_resumes_from_the_cursor() -> None:
     async def main() -> None:
         world = World()
         await world.make()
         first, second = world.leader(), world.leader()
         async with trio.open_nursery() as nursery:
-            scope = await nursery.start(_led, first)
+            scope = await nursery.start(_run_leader, first)
             number = await first.start("count", {}, started_by="me")
             await trio.sleep(2.2)
             scope.cancel()
@@ -159,7 +162,7 @@ def test_the_next_leader_goes_on_from_the_cursor() -> None:
         assert world.seen[0] == b""
         assert world.seen[1] in (b"2", b"3", b"4")
 
-    async def _led(jobs: Jobs, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
+    async def _run_leader(jobs: Jobs, *, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         with trio.CancelScope() as scope:
             task_status.started(scope)
             await jobs.run()
@@ -167,8 +170,8 @@ def test_the_next_leader_goes_on_from_the_cursor() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_one_job_a_key_until_it_is_over() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_only_one_unfinished_job_per_key() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         world.gate = trio.Event()
         number = await jobs.start("count", {"key": "a"}, started_by="me")
         await jobs.start("count", {"key": "b"}, started_by="me")
@@ -178,11 +181,11 @@ def test_one_job_a_key_until_it_is_over() -> None:
         again = await jobs.start("count", {"key": "a"}, started_by="me")
         assert again == number + 2
 
-    play(story)
+    play(scenario)
 
 
-def test_the_rate_bounds_and_changes_live() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_the_rate_limit_applies_and_can_change_at_run_time() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         start = trio.current_time()
         number = await jobs.start("move", {}, started_by="me")
         await _until(jobs, number, "done")
@@ -197,7 +200,7 @@ def test_the_rate_bounds_and_changes_live() -> None:
         await _until(jobs, number, "done")
         assert trio.current_time() - start < 25
 
-    play(story)
+    play(scenario)
 
 
 def test_a_busy_cluster_slows_a_job_down() -> None:
@@ -216,8 +219,8 @@ def test_a_busy_cluster_slows_a_job_down() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_commands_name_what_is_wrong() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_job_commands_start_and_control_jobs_and_reject_unknown_ids() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         table = JobCommands(jobs).table
         with pytest.raises(NotFound, match="no job 7"):
             await table[admin.JobGet](admin.JobGet(id=7), "me")
@@ -229,23 +232,23 @@ def test_commands_name_what_is_wrong() -> None:
         )
         assert changed.job.rate == 9
 
-    play(story)
+    play(scenario)
 
 
-def test_only_the_newest_that_are_over_are_remembered() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+def test_only_the_newest_finished_jobs_are_kept() -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         for _ in range(machine.OVER_KEPT + 5):
             number = await jobs.start("move", {}, started_by="me", rate=0)
             await jobs.control(number, state="cancelled")
-        known = machine.read_jobs(world.replica.state)
-        assert len(known) <= machine.OVER_KEPT + 1
-        assert known[-1].number == number
+        records = machine.read_jobs(world.replica.state)
+        assert len(records) <= machine.OVER_KEPT + 1
+        assert records[-1].number == number
 
-    play(story)
+    play(scenario)
 
 
 def test_a_start_that_is_repeated_is_not_denied_while_the_first_is_in_the_log() -> None:
-    async def story(world: World, jobs: Jobs) -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
         reasons: list[str] = []
         in_order, plain = trio.Lock(), world.replica.propose
 
@@ -269,4 +272,4 @@ def test_a_start_that_is_repeated_is_not_denied_while_the_first_is_in_the_log() 
             with pytest.raises(Refused, match="the node is down"):
                 await jobs.start("drain", {"key": "b"}, started_by="ann")
 
-    play(story)
+    play(scenario)

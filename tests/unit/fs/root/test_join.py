@@ -1,4 +1,4 @@
-"""Real meta nodes over mutual TLS: made, joined, grown to three replicas, led evenly, renewed."""
+"""Real metadata nodes over mutual TLS: creation, joining, replication and renewal."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_three_meta_nodes_and_storage_come_together(
 
 
 async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
-    """Stop it: another leads, calls it down, hands out sessions never given, and hands back."""
+    """Stop the root leader; its successor must mark it down and issue fresh sessions."""
     before = (await admin.leader.ask("root.session", root.NewSession(client="a"))).session
     (lost,) = [p for p in metas if p.office is not None and p.office.replica.leads]
     others = [p for p in metas if p is not lost]
@@ -112,7 +112,7 @@ async def _lose_the_root_leader(admin: Process, metas: list[Process]) -> None:
 
 
 @pytest.mark.slow
-def test_the_authority_is_changed_while_everybody_works(
+def test_the_ca_is_rotated_while_the_cluster_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "LOOK_S", 0.05)
@@ -137,7 +137,7 @@ def test_the_authority_is_changed_while_everybody_works(
             after = storage.transport.identity
             assert after.ca_bundle.count(b"BEGIN") == 1
             assert after.ca_bundle not in before.ca_bundle
-            # A new connection, with nothing of the old authority.
+            # A new connection, which uses only the new CA.
             admin.pool.disconnect(1, "test")
             await trio.sleep(0.2)
             assert len((await admin.admin("node_list"))["nodes"]) == 2
@@ -189,7 +189,7 @@ def test_an_interrupted_enrolment_continues_with_its_key(tmp_path: Path) -> None
     trio.run(main)
 
 
-def test_an_empty_directory_says_so(tmp_path: Path) -> None:
+def test_an_empty_directory_raises_not_found(tmp_path: Path) -> None:
     home = NodeDirectory(tmp_path)
     with pytest.raises(NotFound):
         home.membership()

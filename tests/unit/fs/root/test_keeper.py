@@ -1,4 +1,4 @@
-"""A repair that found no place for some groups is tried again as soon as lists have changed."""
+"""A repair that could not place some groups is retried as soon as placement changes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from tests.unit.fs.root.fakes import FixedClock
         ("repair", JobState.CANCELLED, ["held", "held", "held"]),
     ],
 )
-def test_what_was_left_waits(kind: str, state: JobState, after: list[str]) -> None:
+def test_a_job_that_skipped_groups_is_restarted_only_when_due(
+    kind: str, state: JobState, after: list[str]
+) -> None:
     root, nodes = placed(4)
     clock = FixedClock()
     now_ms = clock.time_ns() // 1_000_000
@@ -38,19 +40,19 @@ def test_what_was_left_waits(kind: str, state: JobState, after: list[str]) -> No
         await trio.lowlevel.checkpoint()
         started.append(kind)
 
-    keeper = Keeper(
+    scheduler = Keeper(
         replica=cast("Any", SimpleNamespace(state=root.kv)), mover=cast("Any", None),
         jobs=cast("Any", SimpleNamespace(start=start)), detector=cast("Any", None), clock=clock,
     )  # fmt: skip
 
-    def look() -> str:
+    def poll() -> str:
         started.clear()
-        trio.run(keeper.start, kind, {})
+        trio.run(scheduler.start, kind, {})
         return "started" if started else "held"
 
-    seen = [look()]
+    seen = [poll()]
     root.do(commands.BeginMoves(moves=(commands.Replacement(1, nodes[0], nodes[3]),)))
-    seen.append(look())
+    seen.append(poll())
     clock.now_ns += AGAIN_S * 1_000_000_000 + 1
-    seen.append(look())
+    seen.append(poll())
     assert seen == after

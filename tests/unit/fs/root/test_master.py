@@ -1,4 +1,4 @@
-"""The master key is replaced while nodes crash, leaders change and a node is away: none is lost."""
+"""Master key rotation loses no secret despite crashes, leader changes and offline nodes."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ NAMES = {1: "m1", 2: "m2", 3: "m3"}
 
 
 class Crash(BaseException):
-    """The process is gone."""
+    """Simulates the death of a process."""
 
 
 class Cluster:
-    """Three metadata nodes that apply the same state at once; each step may be the last."""
+    """Three metadata nodes with shared state; a crash can be injected at any step."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.state = MemoryStore()
         self.machine = RootMachine()
         self.calls = FakeCalls()
-        self.away: set[int] = set()
+        self.offline: set[int] = set()
         self.steps_left = -1
         self.entropy = SeededEntropy()
         vault = Vault(FIRST, self.entropy)
@@ -64,7 +64,7 @@ class Cluster:
         self.session_key = self.homes[1].session_key()
 
     def start(self, number: int) -> None:
-        """Start a node's process, again."""
+        """Start or restart a node's process."""
         home = self.homes[number]
         config = SimpleNamespace(voters=tuple(NAMES))
         replica: Any = SimpleNamespace(
@@ -83,7 +83,7 @@ class Cluster:
         return [
             SimpleNamespace(node=Node(
                 node_id=number, name=name, role=Role.META, host="h", port=1, domain=name,
-                state=NodeState.DOWN if number in self.away else NodeState.IN,
+                state=NodeState.DOWN if number in self.offline else NodeState.IN,
             ))
             for number, name in NAMES.items()
         ]  # fmt: skip
@@ -105,14 +105,14 @@ class Cluster:
     async def call(self, node: int, method: str, request: Any, *_: Any, timeout_s: float) -> Any:
         if request.keys and not request.alone:
             self.step()
-        if node in self.away:
+        if node in self.offline:
             raise Unavailable("away")
         return await self.calls.call(node, method, request, timeout_s=timeout_s)
 
     async def replace(
         self, leader: int, cursor: bytes = b""
     ) -> tuple[dict[str, Any] | None, bytes]:
-        """Run the job on a leader while all that are up look after their keys; None: it died."""
+        """Run the rotation on `leader`; return its result (None if it crashed) and cursor."""
         record: Any = SimpleNamespace(
             number=1, done=0, total=0, findings=0, message="", last_error="", cursor=cursor,
             unit="secrets",
@@ -120,7 +120,7 @@ class Cluster:
         context = JobContext(record, Pace(lambda: 0, lambda: False))
         result = None
         async with trio.open_nursery() as nursery:
-            for number in NAMES.keys() - self.away:
+            for number in NAMES.keys() - self.offline:
                 nursery.start_soon(self.nodes[number].run)
             with contextlib.suppress(Crash):
                 result = await self.nodes[leader].replace(record, context)
@@ -129,7 +129,7 @@ class Cluster:
         return result, context.cursor
 
     def check(self) -> bytes:
-        """See that all have one new key, which opens everything; give it."""
+        """Assert that all nodes have the same new key, which unwraps every secret; return it."""
         keys = {self.homes[number].master_key() for number in NAMES}
         assert len(keys) == 1
         assert FIRST not in keys
@@ -179,15 +179,15 @@ def test_a_node_without_the_root_group_takes_part(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_node_that_was_away_asks_the_others(tmp_path: Path) -> None:
+def test_a_node_that_was_offline_fetches_the_key_from_its_peers(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path)
-        cluster.away = {3}
+        cluster.offline = {3}
         result, _ = await cluster.replace(1)
         assert result is not None
         assert result["away"] == ["m3"]
         assert cluster.homes[3].master_key() == FIRST
-        cluster.away = set()
+        cluster.offline = set()
         with trio.move_on_after(20):
             await cluster.nodes[3].run()
         cluster.check()
@@ -198,7 +198,7 @@ def test_a_node_that_was_away_asks_the_others(tmp_path: Path) -> None:
 def test_without_a_majority_nothing_is_replaced(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path)
-        cluster.away = {2, 3}
+        cluster.offline = {2, 3}
         with pytest.raises(BaseExceptionGroup) as raised:
             await cluster.replace(1)
         assert raised.group_contains(Unavailable, match="half of the metadata nodes")
@@ -222,28 +222,28 @@ def test_older_software_is_named(tmp_path: Path) -> None:
     run(main)
 
 
-def test_a_key_that_is_needed_gives_way_to_no_other(tmp_path: Path) -> None:
+def test_a_next_key_that_is_in_use_cannot_be_replaced(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path)
-        cluster.steps_left = 3  # the authority's is wrapped anew
+        cluster.steps_left = 3  # the CA secret is already rewrapped
         await cluster.replace(1)
         with pytest.raises(CfsError):
-            await cluster.nodes[2]._keep(bytes(32))
+            await cluster.nodes[2]._store_next(bytes(32))
         with pytest.raises(Unavailable, match="cfs key replace-master"):
             cluster.homes[2].settled_master_key()
 
     run(main)
 
 
-def test_what_is_wrapped_meanwhile_opens_afterwards(tmp_path: Path) -> None:
+def test_a_secret_wrapped_during_the_rotation_is_readable_afterwards(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path)
         cluster.steps_left = 3
         _, cursor = await cluster.replace(1)
         vault = cluster.nodes[2]._vault
-        records.put_secret(cluster.state, "later", vault.wrap_named("later", b"said"))
+        records.put_secret(cluster.state, "later", vault.wrap_named("later", b"value"))
         await cluster.replace(3, cursor)
         key = cluster.check()
-        assert Vault(key, cluster.entropy).open_named(cluster.state, "later") == b"said"
+        assert Vault(key, cluster.entropy).open_named(cluster.state, "later") == b"value"
 
     run(main)

@@ -1,4 +1,4 @@
-"""Steps of a membership: learners, voters, leaving, handing over, one at a time."""
+"""Raft membership changes step by step: learners, voters, removal, leadership transfer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_growing_from_one_to_three() -> None:
     assert _next(1, Config(voters=(1, 2, 3)), (1, 2, 3), {1, 2, 3}) is None
 
 
-def test_nobody_leaves_before_the_new_one_votes() -> None:
+def test_no_voter_leaves_before_the_new_one_votes() -> None:
     config = Config(voters=(1, 2, 3), learners=(4,))
     assert _next(1, config, (1, 2, 4), {1, 2, 3}) is None
     config = Config(voters=(1, 2, 3, 4))

@@ -1,4 +1,4 @@
-"""A placement group that is longer than the profile needs can do without a member that is lost."""
+"""A placement group with surplus members can drop a member that is lost."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Stores:
         return {}
 
 
-def test_a_lost_member_leaves_and_the_others_hold_what_it_held() -> None:
+def test_a_lost_member_leaves_and_its_fragments_are_rebuilt_on_the_others() -> None:
     root, nodes = placed(3)
     first, second, lost = nodes
     root.do(commands.SetProfile(profile=Profile(1, 1)))

@@ -1,4 +1,4 @@
-"""What the placer proposes: fresh until data may exist, growth after; replicas off the missing."""
+"""The placer replans freely until data exists, then only grows lists and moves replicas."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def _storage(*numbers: int, down: int = 0) -> list[Node]:
 
 
 def test_before_data_everything_is_planned_afresh() -> None:
-    known = _map(*_storage(1, 2, 3, 4), placement=((1, 2, 3),) * 8)
-    lists = dict(plan_lists(known, False))
+    cluster_map = _map(*_storage(1, 2, 3, 4), placement=((1, 2, 3),) * 8)
+    lists = dict(plan_lists(cluster_map, False))
     used = [m for number in range(8) for m in lists.get(number, (1, 2, 3))]
     assert sorted(used.count(n) for n in (1, 2, 3, 4)) == [6, 6, 6, 6]
 
 
 def test_with_data_short_lists_grow_and_whole_ones_stay() -> None:
-    known = _map(*_storage(1, 2, 3, 4), placement=((1, 2), (3, 1), (2, 3, 4), ()))
-    lists = dict(plan_lists(known, True))
+    cluster_map = _map(*_storage(1, 2, 3, 4), placement=((1, 2), (3, 1), (2, 3, 4), ()))
+    lists = dict(plan_lists(cluster_map, True))
     assert set(lists) == {0, 1, 3}
     assert lists[0][:2] == (1, 2)
     assert lists[1][:2] == (3, 1)
@@ -45,8 +45,8 @@ def test_with_data_short_lists_grow_and_whole_ones_stay() -> None:
 
 
 def test_a_down_member_keeps_its_place_and_its_domain() -> None:
-    known = _map(*_storage(1, 2, 3, down=2), placement=((1, 2),))
-    assert plan_lists(known, True) == ()
+    cluster_map = _map(*_storage(1, 2, 3, down=2), placement=((1, 2),))
+    assert plan_lists(cluster_map, True) == ()
     assert plan_lists(_map(*_storage(1, 2, down=2), placement=((1, 2),)), True) == ()
 
 

@@ -1,4 +1,4 @@
-"""Sharing a quota out among shards: the real worker over real shards in memory."""
+"""Dividing a quota among shards, with the real worker and real in-memory shards."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ALICE = Domain(USER, 1000)
 
 
 class Replica:
-    """The root group's part in quotas."""
+    """A fake root replica that applies quota commands."""
 
     def __init__(self) -> None:
         self.state = MemoryStore()
@@ -49,18 +49,18 @@ class Replica:
 
 
 class Shards:
-    """Leaders of shards, at once."""
+    """Fake shard leaders that apply commands immediately."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.fails_after = -1
-        """The command after so many gets no answer."""
+        """The number of commands that succeed before one fails."""
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         await trio.lowlevel.checkpoint()
         self.fails_after -= 1
         if self.fails_after == -1:
-            raise Unavailable("nobody answers")
+            raise Unavailable("no leader responds")
         result = self.world.apply(group - 1, command)[0]
         if isinstance(result, Failed):
             raise from_wire(result.error)
@@ -93,9 +93,9 @@ class Site:
 
     def _file(self, shard: int) -> int:
         step = MakeInode(parent=1, mode=DIR | 0o755, uid=0, gid=0)
-        made = self.world.one(shard, TxnPrepare(txid=b"make", coordinator=0, steps=(step,)))
+        prepared = self.world.one(shard, TxnPrepare(txid=b"make", coordinator=0, steps=(step,)))
         self.world.one(shard, TxnFinish(txid=b"make", commit=True))
-        op = Create(parent=made.inos[0], name=b"f", mode=REG, uid=1000, gid=0, lease=2)
+        op = Create(parent=prepared.inos[0], name=b"f", mode=REG, uid=1000, gid=0, lease=2)
         ino = self.world.op(op, shard=shard)[0].ino
         self.world.op(Acquire(ino=ino), shard=shard)
         return ino
@@ -105,7 +105,7 @@ class Site:
         await self.worker.enforce(await self.worker.put(record))
 
     async def resize(self, shard: int, size: int) -> bool:
-        """Do as a shard's leader does; tell whether it was allowed."""
+        """Resize a file as a shard leader would; return whether the quota allowed it."""
         op = SetAttr(ino=self.files[shard], size=size)
         wants = needs.lacking(self.world.kvs[shard], [op])
         if wants:
@@ -138,14 +138,14 @@ def test_a_quota_is_used_to_the_last_byte_wherever_it_is_wanted():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_what_fits_is_allowed_and_what_does_not_is_refused(seed: int) -> None:
+def test_exactly_the_writes_within_the_limit_are_allowed(seed: int) -> None:
     async def main() -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         site = Site()
         await site.limit()
         sizes = [0] * SHARDS
         for _ in range(150):
-            shard, size = chance.randrange(SHARDS), chance.randrange(LIMIT // 2)
+            shard, size = rng.randrange(SHARDS), rng.randrange(LIMIT // 2)
             fits = size <= sizes[shard] or sum(sizes) - sizes[shard] + size <= LIMIT
             assert await site.resize(shard, size) == fits
             if fits:
@@ -157,7 +157,7 @@ def test_what_fits_is_allowed_and_what_does_not_is_refused(seed: int) -> None:
     trio.run(main)
 
 
-def test_a_limit_below_what_is_used_lets_nothing_in_and_a_removed_one_everything():
+def test_a_limit_below_current_usage_blocks_growth_until_raised_or_removed():
     async def main() -> None:
         site = Site()
         assert await site.resize(2, 500)
@@ -173,7 +173,7 @@ def test_a_limit_below_what_is_used_lets_nothing_in_and_a_removed_one_everything
     trio.run(main)
 
 
-def test_a_leader_of_before_gives_nothing_out_and_one_after_a_restore_does():
+def test_a_deposed_leader_cannot_move_caps_but_a_restored_one_can():
     async def main() -> None:
         site = Site()
         await site.limit()
@@ -199,7 +199,7 @@ def test_a_leader_of_before_gives_nothing_out_and_one_after_a_restore_does():
     trio.run(main)
 
 
-def test_a_soft_limit_alone_is_known_to_shards_before_it_holds():
+def test_shards_know_of_a_soft_limit_before_it_is_enforced():
     async def main() -> None:
         site = Site()
         record = QuotaRecord(

@@ -1,4 +1,4 @@
-"""Who calls whom to see whether it can be reached, and from when on a failure counts."""
+"""Reachability probes: which nodes probe which, and when failures count."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def node(number: int, host: str, *, state: NodeState = NodeState.IN) -> Node:
         [f"h{n}" for n in range(300)],
     ],
 )
-def test_every_node_is_called_by_some_from_other_machines(hosts: list[str]) -> None:
+def test_every_node_is_probed_from_other_machines(hosts: list[str]) -> None:
     nodes = [node(n, host) for n, host in enumerate(hosts, 1)]
     calls = [(n, other) for n in nodes for other in called_by(n.node_id, nodes)]
     assert Counter(other.node_id for _, other in calls) == {n.node_id: PROBERS for n in nodes}
@@ -37,7 +37,7 @@ def test_every_node_is_called_by_some_from_other_machines(hosts: list[str]) -> N
         assert all(caller.host != other.host for caller, other in calls)
 
 
-def test_nobody_calls_itself_or_a_node_that_is_away() -> None:
+def test_a_node_probes_neither_itself_nor_offline_nodes() -> None:
     nodes = [node(1, "a"), node(2, "b", state=NodeState.DOWN), node(3, "c")]
     assert [n.node_id for n in called_by(1, nodes)] == [3]
     assert called_by(1, nodes[:2]) == []
@@ -57,20 +57,20 @@ def test_only_failures_in_a_row_count_and_any_answer_ends_them() -> None:
     nodes, calls = [node(1, "a"), node(2, "b")], Calls()
     reach = Reach(1)
 
-    async def look(error: Exception | None, times: int = 1) -> dict[int, str]:
+    async def probe(error: Exception | None, times: int = 1) -> dict[int, str]:
         calls.error = error
         for _ in range(times):
             await reach.look(nodes, calls, 1)
         return reach.unreached
 
-    async def story() -> None:
-        assert await look(DeadlineExceeded("slow"), TRIES - 1) == {}
-        assert await look(None) == {}
-        assert await look(Unavailable("no way there"), TRIES - 1) == {}
-        assert await look(DeadlineExceeded("slow")) == {2: "slow"}
-        assert await look(Refused("not you")) == {}
-        await look(Unavailable("no way there"), TRIES)
+    async def scenario() -> None:
+        assert await probe(DeadlineExceeded("slow"), TRIES - 1) == {}
+        assert await probe(None) == {}
+        assert await probe(Unavailable("no way there"), TRIES - 1) == {}
+        assert await probe(DeadlineExceeded("slow")) == {2: "slow"}
+        assert await probe(Refused("not you")) == {}
+        await probe(Unavailable("no way there"), TRIES)
         nodes[1] = node(2, "b", state=NodeState.DOWN)
-        assert await look(None) == {}
+        assert await probe(None) == {}
 
-    trio.run(story)
+    trio.run(scenario)

@@ -1,4 +1,4 @@
-"""Chunks of which little is shown are written anew: nobody sees anything but the room."""
+"""Rechunking rewrites partly used chunks and changes nothing but the space used."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PACE = cast("Any", SimpleNamespace(spend=_spend))
 
 
 def rechunker(world: World, files: Files) -> Rechunker:
-    """Make one for which all that is not shown as a whole is shown too little."""
+    """Create a rechunker that rewrites every partly used chunk."""
 
     @asynccontextmanager
     async def client() -> AsyncIterator[Files]:
@@ -43,32 +43,32 @@ def rechunker(world: World, files: Files) -> Rechunker:
 
     async def look_at(segments: Iterable[bytes]) -> dict[bytes, Found]:
         await trio.lowlevel.checkpoint()
-        found = {}
+        usages = {}
         for name in segments:
-            found[name] = seen = Found(Segment(name, Profile(2, 1), 1 << 20))
+            usages[name] = usage = Found(Segment(name, Profile(2, 1), 1 << 20))
             for _, extent in read.referrers(world.shared.state, name):
-                seen.chunks[extent.at] = extent.stored
-                seen.needs[extent.at] = 0 if extent.length < extent.raw else extent.stored
-        return found
+                usage.chunks[extent.at] = extent.stored
+                usage.needs[extent.at] = 0 if extent.length < extent.raw else extent.stored
+        return usages
 
     return Rechunker(client=client, shards=cast("Any", SimpleNamespace(call=call)), look_at=look_at)
 
 
 def partial(world: World, ino: int) -> int:
-    """Count the extents of a file that show a part of their chunk."""
+    """Count the extents of a file that use only part of their chunk."""
     extents, _ = read.layout(world.shared.state, ino, 0, 1 << 30, 1 << 30)
     return sum(e.kind is ExtentKind.CHUNK and e.length < e.raw for e in extents)
 
 
 async def cut_and_patched(files: Files) -> tuple[int, bytes]:
-    """Make a file that was overwritten in places, with a hole, and cut."""
-    chance = random.Random(2)
-    content = bytearray(chance.randbytes(SIZE))
+    """Create a file that is partly overwritten and then truncated."""
+    rng = random.Random(2)
+    content = bytearray(rng.randbytes(SIZE))
     fh, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
     await files.write(fh, 0, bytes(content))
     await files.fsync(fh)
     for offset in (300, 9_000, 20_100):
-        patch = chance.randbytes(700)
+        patch = rng.randbytes(700)
         content[offset : offset + 700] = patch
         await files.write(fh, offset, patch)
         await files.fsync(fh)
@@ -77,7 +77,7 @@ async def cut_and_patched(files: Files) -> tuple[int, bytes]:
     return attr.ino, bytes(content[: SIZE - 12_345])
 
 
-def test_bytes_and_times_stay_and_chunks_are_whole_again() -> None:
+def test_rechunking_keeps_data_and_times_and_leaves_no_partial_chunks() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a", inline=0, inline_awaited=0), await world.client("b")
         root = await world.client("root", inline=0, inline_awaited=0)
@@ -96,7 +96,7 @@ def test_bytes_and_times_stay_and_chunks_are_whole_again() -> None:
     run(scenario)
 
 
-def test_what_others_write_meanwhile_stays() -> None:
+def test_concurrent_writes_survive_rechunking() -> None:
     async def scenario(world: World) -> None:
         a, root = await world.client("a", inline=0), await world.client("root", inline=0)
         ino, content = await cut_and_patched(a)

@@ -34,13 +34,13 @@ COMPACTED_S = STILL_S + BRIEF_S + 3 * PERIOD_S
 
 
 class Cluster(test_compactor.Cluster):
-    """Three storage nodes, each with one fragment of every segment, and an index that may help."""
+    """Three storage nodes with one fragment of each segment, and an optional dedupe index."""
 
     def __init__(self, *, indexed: bool = True) -> None:
         super().__init__()
         self.indexed = indexed
         self.offered: dict[int, set[bytes]] = {n: set() for n in (1, 2, 3)}
-        """Segments that dedupe entries of each node name."""
+        """The segments that each node's dedupe entries refer to."""
         self.root = MemoryStore()
         self.nodes = [
             SimpleNamespace(node_id=n, name=f"s{n}", role=Role.STORAGE, state=NodeState.IN)
@@ -101,7 +101,7 @@ class Cluster(test_compactor.Cluster):
         }  # fmt: skip
 
     def back_up(self) -> Callable[[], None]:
-        """Give what brings the metadata of now back."""
+        """Back up the metadata and return a function that restores it."""
         kept = [dict(kv.scan(b"\0", b"\xff")) for kv in self.world.kvs]
 
         def restore() -> None:
@@ -137,7 +137,7 @@ JOB = JobRecord(
 
 
 def mostly_dead(cluster: Cluster, count: int = 6) -> dict[int, bytes]:
-    """Write files and overwrite most of each; one is shown by a snapshot only."""
+    """Write files, take a snapshot, and overwrite most of every file but the first."""
     inos = [file(cluster.world, b"f%d" % n) for n in range(count)]
     for ino in inos:
         commit(cluster.world, ino, *cluster.written(*[CHUNK] * 5))
@@ -149,12 +149,12 @@ def mostly_dead(cluster: Cluster, count: int = 6) -> dict[int, bytes]:
 
 
 def referred(cluster: Cluster) -> set[bytes]:
-    """Give the segments that any extent refers to."""
+    """Return the segments that any extent refers to."""
     return {key[1:17] for kv in cluster.world.kvs for key, _ in kv.scan(b"r", b"s")}
 
 
 def compact(cluster: Cluster) -> set[bytes]:
-    """Let compaction move what it does; give the segments that went."""
+    """Run compaction and return the segments that it freed."""
     before = set(cluster.segments)
     test_compactor.run(cluster, COMPACTED_S)
     gone = before - set(cluster.segments)
@@ -164,7 +164,7 @@ def compact(cluster: Cluster) -> set[bytes]:
 
 @pytest.mark.parametrize("indexed", [True, False])
 @pytest.mark.parametrize("small", [True, False])
-def test_what_compaction_moved_since_the_backup_is_found_again(
+def test_chunks_compacted_since_the_backup_are_relinked(
     monkeypatch: pytest.MonkeyPatch, *, indexed: bool, small: bool
 ) -> None:
     if small:  # many pages, many passes
@@ -177,7 +177,7 @@ def test_what_compaction_moved_since_the_backup_is_found_again(
     restore = cluster.back_up()
     gone = compact(cluster)
     restore()
-    for offered in cluster.offered.values():  # they were away when the old segments were deleted
+    for offered in cluster.offered.values():  # offline when the old segments were deleted
         offered.update(gone, cluster.segments)
     with pytest.raises(KeyError):
         [cluster.bytes_of(ino) for ino in files]
@@ -185,13 +185,13 @@ def test_what_compaction_moved_since_the_backup_is_found_again(
     assert {ino: cluster.bytes_of(ino) for ino in files} == files
     assert result == {"found_again": len(gone), "missing": 0}
     assert context.findings == 0
-    assert referred(cluster) <= set(cluster.segments), "what snapshots show is found, too"
+    assert referred(cluster) <= set(cluster.segments), "snapshot data is relinked too"
     check(cluster.world)
     assert all(offered == set(cluster.segments) for offered in cluster.offered.values())
     assert cluster.relink()[1] == {"found_again": 0, "missing": 0}
 
 
-def test_what_is_nowhere_is_counted_and_keeps_nothing_else_from_being_found() -> None:
+def test_lost_chunks_are_counted_and_the_others_are_still_relinked() -> None:
     cluster = Cluster()
     files = mostly_dead(cluster)
     restore = cluster.back_up()
@@ -213,7 +213,7 @@ def test_what_is_nowhere_is_counted_and_keeps_nothing_else_from_being_found() ->
     assert result["found_again"] >= len(gone) - len(missing)
 
 
-def test_a_segment_without_enough_fragments_is_no_place_to_be_found_at() -> None:
+def test_chunks_are_not_relinked_to_a_segment_with_too_few_fragments() -> None:
     cluster = Cluster()
     files = mostly_dead(cluster)
     restore = cluster.back_up()
@@ -229,7 +229,7 @@ def test_a_segment_without_enough_fragments_is_no_place_to_be_found_at() -> None
     assert {ino: cluster.bytes_of(ino) for ino in files} == files
 
 
-def test_what_others_have_is_found_while_a_node_is_waited_for() -> None:
+def test_available_chunks_are_relinked_while_a_node_is_down() -> None:
     cluster = Cluster()
     files = mostly_dead(cluster)
     restore = cluster.back_up()
@@ -238,13 +238,13 @@ def test_what_others_have_is_found_while_a_node_is_waited_for() -> None:
     cluster.nodes[0].state = NodeState.DOWN
     context, result = cluster.relink()
     assert not result
-    assert "s1 may have what is looked for: start it" in context.last_error
+    assert "s1 may hold missing chunks: start it" in context.last_error
     assert {ino: cluster.bytes_of(ino) for ino in files} == files
     cluster.nodes[0].state = NodeState.OUT
     assert cluster.relink()[1]["missing"] == 0
 
 
-def test_nothing_is_called_missing_while_a_node_is_away() -> None:
+def test_nothing_is_declared_lost_while_a_node_is_down() -> None:
     cluster = Cluster()
     mostly_dead(cluster)
     del cluster.segments[min(referred(cluster))]
@@ -256,7 +256,7 @@ def test_nothing_is_called_missing_while_a_node_is_away() -> None:
 
 
 @pytest.mark.parametrize("indexed", [True, False])
-def test_every_interruption_is_made_good(*, indexed: bool) -> None:
+def test_an_interrupted_relink_resumes(*, indexed: bool) -> None:
     """Fail the nth step, n = 1, 2, ...: the next leader finds the rest from the cursor on."""
     cluster = Cluster(indexed=indexed)
     files = mostly_dead(cluster, count=3)
@@ -275,10 +275,10 @@ def test_every_interruption_is_made_good(*, indexed: bool) -> None:
         assert {ino: cluster.bytes_of(ino) for ino in files} == files
         if whole:
             return
-    raise AssertionError("no run was ever whole")
+    raise AssertionError("no run finished without a failure")
 
 
-def test_a_place_that_shards_refuse_is_left_out() -> None:
+def test_a_condemned_segment_is_not_used_as_a_target() -> None:
     """The index prefers a segment that the backup's shards have condemned; there is another."""
     cluster = Cluster()
     files = mostly_dead(cluster)
@@ -295,7 +295,7 @@ def test_a_place_that_shards_refuse_is_left_out() -> None:
         cluster.world.one(shard, Condemn(round=1, segments=tuple(copies.values())))
     context, result = cluster.relink()
     assert not result
-    assert "again without" in context.last_error
+    assert "retrying without it" in context.last_error
     for _ in range(len(copies) + 1):
         context, result = cluster.relink()
         if result:
@@ -304,12 +304,12 @@ def test_a_place_that_shards_refuse_is_left_out() -> None:
     assert not referred(cluster) & set(copies.values())
 
 
-def test_a_restored_root_group_begins_with_it() -> None:
+def test_a_restored_root_group_starts_with_the_relink_job() -> None:
     state = MemoryStore()
     was = RoundRecord(number=7, phase=Phase.DELETING, segments=(b"s" * 16,), pending=(1, 2))
     state.write([(records.long_key(records.ROUND_PREFIX, 7), records.encode(was))], sync=False)
     relinker.begin(state, 1000)
-    relinker.begin(state, 2000)  # of a backup that was made while it ran: from its beginning
+    relinker.begin(state, 2000)  # a backup taken during a relink restarts the job
     [job] = jobs.read_jobs(state)
     assert (job.kind, job.state, job.cursor, job.started_ms) == ("relink", "running", b"", 2000)
     assert records.get_counters(state).next_job == job.number + 1
@@ -317,16 +317,16 @@ def test_a_restored_root_group_begins_with_it() -> None:
     assert (record.phase, record.pending) == (Phase.CONDEMNING, ())
 
 
-def test_the_status_tells_of_it_until_a_day_after() -> None:
-    def told(now_ms: int = 0, **fields: Any) -> tuple[Any, Any]:
+def test_the_status_reports_a_relink_and_for_one_day_its_losses() -> None:
+    def problems(now_ms: int = 0, **fields: Any) -> tuple[Any, Any]:
         return relinker.told([msgspec.structs.replace(JOB, **fields)], now_ms)
 
-    [trouble], _ = told()
+    [trouble], _ = problems()
     assert "no space is freed, until job 1 (relink)" in trouble
-    [trouble], _ = told(state=JobState.FAILED, last_error="why")
+    [trouble], _ = problems(state=JobState.FAILED, last_error="why")
     assert trouble.endswith("; it failed (why): cfs admin job resume 1")
     done = {"state": JobState.DONE, "result": {"found_again": 5, "missing": 2}}
-    assert told(**done)[0] == ()
-    assert "2 segments" in told(**done)[1][0]
-    assert told(relinker.TOLD_MS, **done) == ((), ())
-    assert told(state=JobState.DONE, result={"found_again": 5, "missing": 0}) == ((), ())
+    assert problems(**done)[0] == ()
+    assert "2 segments" in problems(**done)[1][0]
+    assert problems(relinker.TOLD_MS, **done) == ((), ())
+    assert problems(state=JobState.DONE, result={"found_again": 5, "missing": 0}) == ((), ())

@@ -1,4 +1,4 @@
-"""When a process renews its certificate: by the cluster's clock, whatever its own says."""
+"""A process renews its certificate by the cluster's clock, even if its own is wrong."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ AUTHORITY = Authority.create(bytes(16), now_s=START_S)
 
 
 class Clock:
-    """Goes with trio's, from a day of its own."""
+    """A wall clock that advances with trio's, starting from a given day."""
 
     def __init__(self, day: float) -> None:
         self.day = day
@@ -33,17 +33,17 @@ class Clock:
 
 
 class Leader:
-    """Issues, and counts how often."""
+    """A fake root leader that issues certificates and records when."""
 
-    def __init__(self, *, tells: bool) -> None:
+    def __init__(self, *, reports_time: bool) -> None:
         self.clock = Clock(0)
-        self.tells = tells
+        self.reports_time = reports_time
         self.issued: list[float] = []
 
     async def ask(self, method: str, request: Any) -> Any:
         now_s = self.clock.time_ns() // 10**9
         if method == "root.map":
-            return root.GetMapReply(map=None, now_ms=now_s * 1000 if self.tells else 0)
+            return root.GetMapReply(map=None, now_ms=now_s * 1000 if self.reports_time else 0)
         self.issued.append(trio.current_time() / DAY_S)
         certificate = AUTHORITY.issue(request.csr, role="client", name="c", now_s=now_s)
         return SimpleNamespace(
@@ -51,15 +51,17 @@ class Leader:
         )
 
 
-def renewals(path: Path, *, own_day: float, tells: bool = True, days: float = 32) -> list[float]:
-    """Let days pass on a machine whose clock is off; give those on which it renewed."""
+def renewals(
+    path: Path, *, own_day: float, reports_time: bool = True, days: float = 32
+) -> list[float]:
+    """Simulate a machine with a wrong clock; return the days on which it renewed."""
     home, key = NodeDirectory(path), new_key()
     certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
     home.write_identity(
         Membership(node_id=0, name="c", role="client", cluster_id=bytes(16)),
         Identity(key, certificate, AUTHORITY.bundle),
     )
-    leader = Leader(tells=tells)
+    leader = Leader(reports_time=reports_time)
     view = SimpleNamespace(
         map=SimpleNamespace(authority=0), epoch=1, offer=lambda *_: False
     )  # fmt: skip
@@ -84,8 +86,8 @@ def test_renewal_follows_the_cluster_clock(
     assert renewals(tmp_path, own_day=own_day) == [14, 29]
 
 
-def test_without_the_cluster_clock_its_own_must_do(
+def test_the_local_clock_is_used_if_the_cluster_reports_no_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cfs.fs.membership.renewal.LOOK_S", 1800.0)
-    assert renewals(tmp_path, own_day=0, tells=False) == [14, 29]
+    assert renewals(tmp_path, own_day=0, reports_time=False) == [14, 29]

@@ -1,4 +1,4 @@
-"""What older keys have sealed is sealed anew, wherever the job is interrupted."""
+"""Data under older keys is re-encrypted, wherever the job is interrupted."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ LARGE, SMALL, LATER = noise(700_000, 3), noise(900, 4), noise(80_000, 5)
 
 
 class Crash(Exception):
-    """The leader is gone."""
+    """Simulates the death of the leader."""
 
 
 class Cluster:
-    """Two shards, storage, and a root group of one; each change may be the leader's last."""
+    """Two shards, storage and a one-node root group; any change can crash the leader."""
 
     def __init__(self) -> None:
         self.world = World(2)
@@ -62,7 +62,7 @@ class Cluster:
             raise Crash
         self.steps_left -= 1
 
-    # --- what the job asks of the root group and of shards
+    # --- the job's view of the root group and the shards
 
     def require(self) -> Any:
         return SimpleNamespace(level=2)
@@ -79,11 +79,11 @@ class Cluster:
         self.index += 1
         return RootMachine().apply(self.state, self.index, commands.encode(command)).unwrap()
 
-    async def call(self, group: int, _method: str, asked: Internal, *, timeout_s: float) -> Any:
+    async def call(self, group: int, _method: str, request: Internal, *, timeout_s: float) -> Any:
         del timeout_s
         await trio.lowlevel.checkpoint()
         kv = self.world.kvs[shard_of_group(GroupId(group))]
-        return InternalReply(result=queries.answer(kv, asked.command))
+        return InternalReply(result=queries.answer(kv, request.command))
 
     async def command(self, group: int, command: Any, *, timeout_s: float) -> Any:
         del timeout_s
@@ -92,7 +92,7 @@ class Cluster:
         return self.world.one(shard_of_group(GroupId(group)), command)
 
     async def run(self, cursor: bytes = b"") -> tuple[dict[str, Any] | None, bytes]:
-        """Run the job as a new leader; None: it died."""
+        """Run the job as a new leader; return its result (None if it crashed) and cursor."""
         nodes = Nodes(lambda: self.storage.map)
         reader = Fragments(
             client=FragmentClient(self.storage), nodes=nodes, refresh=None, counters=ReadCounters()
@@ -118,7 +118,7 @@ class Cluster:
     # --- files
 
     async def fill(self) -> dict[int, bytes]:
-        """Make files in both shards, one of them shown by a snapshot only; give what they hold."""
+        """Create files, including data that only a snapshot holds; return the live contents."""
         ino = file(self.world)
         [extents] = await self.client.write([Run(0, LARGE)])
         commit(self.world, ino, *extents)
@@ -129,7 +129,7 @@ class Cluster:
         return {ino: LARGE, small: LATER[:900]}
 
     async def check(self, files: dict[int, bytes]) -> None:
-        """See that everything is read with the newest key alone."""
+        """Assert that all data is readable with only the newest key."""
         keys = self.vault.volume_keys(self.state)
         assert len(keys) == 1
         fetcher = self.storage.fetcher()

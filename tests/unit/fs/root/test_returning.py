@@ -1,4 +1,4 @@
-"""Years pass on the tests' own clocks: who was away comes back, who was revoked does not."""
+"""After years offline, members can rejoin unless they were revoked."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOST = "127.0.0.1"
 
 
 class Clock:
-    """Stands still until it is set."""
+    """A wall clock that changes only when the test sets it."""
 
     def __init__(self, day: float = 0) -> None:
         self.day = day
@@ -36,7 +36,7 @@ class Clock:
 
 
 class Machines:
-    """Directories and logs that outlive the processes; all tell one time unless said otherwise."""
+    """Node directories and logs that outlive their processes, with a shared default clock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -60,8 +60,8 @@ class Machines:
         port = 0 if role == "client" else free_port()
         await join(token, self.path / name, name=name, host=HOST, port=port, clock=self.clock)
 
-    def run(self, names: tuple[str, ...], story: Callable[..., Awaitable[None]]) -> None:
-        """Start these metadata nodes, let the story happen, and end all of them."""
+    def run(self, names: tuple[str, ...], scenario: Callable[..., Awaitable[None]]) -> None:
+        """Start these metadata nodes, run the scenario, and stop them."""
 
         async def main() -> None:
             running = [self.process(name) for name in names]
@@ -69,7 +69,7 @@ class Machines:
                 async with trio.open_nursery() as nursery:
                     for process in running:
                         nursery.start_soon(process.run)
-                    await story(nursery, running)
+                    await scenario(nursery, running)
                     nursery.cancel_scope.cancel()
             for process in running:
                 process.store.close()
@@ -77,7 +77,7 @@ class Machines:
         trio.run(main)
 
     async def ask(self, name: str, clock: Clock | None = None) -> Any:
-        """Do what a short command does as whoever lives in a directory."""
+        """Fetch the status as a short command would, with the identity in directory `name`."""
         process = self.process(name, clock)
         async with trio.open_nursery() as nursery:
             try:
@@ -90,7 +90,7 @@ class Machines:
 def _votes_with_all(process: Process) -> bool:
     assert process.host is not None
     groups = process.host.groups
-    # while voters change, a majority of those before is needed, too
+    # During joint consensus, a majority of the old voters is needed too.
     configs = {(g.config.voters, g.config.outgoing) for g in groups.values()}
     return set(groups) == {0, 1} and configs == {((1, 2, 3), ())}
 
@@ -106,11 +106,13 @@ def error_of(group: BaseException) -> BaseException:
     return group
 
 
-async def is_refused(machines: Machines, name: str, why: str, clock: Clock | None = None) -> None:
+async def is_refused(
+    machines: Machines, name: str, reason: str, clock: Clock | None = None
+) -> None:
     with pytest.raises((Refused, ExceptionGroup)) as caught:
         await machines.ask(name, clock)
     assert isinstance(error_of(caught.value), Refused)
-    assert why in str(error_of(caught.value))
+    assert reason in str(error_of(caught.value))
 
 
 def test_a_cluster_that_was_off_for_400_days_comes_back(
@@ -144,7 +146,7 @@ def test_a_cluster_that_was_off_for_400_days_comes_back(
             assert before.subject.ended(now_s)
             assert not after.subject.ended(now_s)
         await is_refused(machines, "stolen", "is revoked")
-        # This one's clock stood still, so that it does not know that its certificate has ended.
+        # This client's clock has stopped, so it does not know that its certificate has expired.
         assert (await machines.ask("tablet", Clock(0))).map.name == "t"
         await is_refused(machines, "admin", "400 d apart: set the one that is wrong", Clock(800))
 

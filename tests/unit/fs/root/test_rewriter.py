@@ -1,4 +1,4 @@
-"""When `reencode` is done nothing has an earlier form, whoever came to refer to it meanwhile."""
+"""After `reencode`, no segment has an old profile, even one referenced during the job."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ GROUP = 40
 CHUNK = Sealed(ChunkId(b"c" * 32), 1, 200_000, b"sealed" * 30_000)
 WHOLE, _ = container.build([CHUNK])
 COLLECTED_AFTER = 4
-"""Looks until the collector has freed what was named to it and nothing refers to."""
+"""The number of scans after which the collector frees a queued, unreferenced segment."""
 
 
 class Cluster:
-    """One old segment of 2+1 while the profile is 2+2; `referred_at`: the looks that find it so."""
+    """One 2+1 segment under a 2+2 profile, referenced during the scans in `referred_at`."""
 
     def __init__(self, referred_at: Collection[int], *, readable: bool = True) -> None:
         self.referred_at = referred_at
         self.readable = readable
-        self.looks = 0
+        self.scans = 0
         self.switched: list[int] = []
         self.named = False
         self.state = SimpleNamespace(get=lambda _key: None)
@@ -75,8 +75,8 @@ class Cluster:
         await trio.lowlevel.checkpoint()
         listing: dict[int, dict[bytes, Copies]] = {group: {} for group in parties}
         if GROUP in parties:
-            self.looks += 1
-            if not self.named or self.looks < COLLECTED_AFTER or self.looks in self.referred_at:
+            self.scans += 1
+            if not self.named or self.scans < COLLECTED_AFTER or self.scans in self.referred_at:
                 held = Held(
                     segment=OLD, index=0, data=2, parity=1, segment_length=len(WHOLE), length=1,
                     raw_bytes=1, sealed_bytes=1, digest=b"",
@@ -86,7 +86,7 @@ class Cluster:
 
     async def garbage(self, segments: list[bytes]) -> set[bytes]:
         await trio.lowlevel.checkpoint()
-        return set() if self.looks in self.referred_at else set(segments)
+        return set() if self.scans in self.referred_at else set(segments)
 
     def free(self, segments: Iterable[bytes]) -> None:
         self.named |= OLD in segments
@@ -113,13 +113,13 @@ class Cluster:
         del timeout_s
         await trio.lowlevel.checkpoint()
         assert command.segment == OLD
-        self.switched.append(self.looks)
+        self.switched.append(self.scans)
         return results.Relocated(replaced=1)
 
 
 @pytest.mark.parametrize("cursor", [b"", b"64"])
 @pytest.mark.parametrize("referred_at", [(), (1,), (3,), (1, 3)])
-def test_what_is_committed_after_its_group_was_looked_at_is_written_again(
+def test_a_segment_committed_after_its_group_was_scanned_is_rewritten(
     referred_at: tuple[int, ...], cursor: bytes
 ) -> None:
     cluster = Cluster(referred_at)
@@ -131,12 +131,12 @@ def test_what_is_committed_after_its_group_was_looked_at_is_written_again(
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert cluster.switched == list(referred_at)
-    assert cluster.looks == COLLECTED_AFTER
+    assert cluster.scans == COLLECTED_AFTER
 
 
-def test_what_cannot_be_read_is_a_finding_and_not_waited_for() -> None:
+def test_an_unreadable_segment_is_a_finding_and_is_not_waited_for() -> None:
     cluster = Cluster(range(99), readable=False)
     job = cast("Any", SimpleNamespace(cursor=b""))
     trio.run(cluster.rewriter.run, job, cluster.context)
     assert cluster.context.findings == 1
-    assert cluster.looks == 1
+    assert cluster.scans == 1

@@ -17,7 +17,7 @@ from tests.unit.fs.root.fakes import SeededEntropy
 from tests.unit.fs.root.test_join import first_node
 
 
-def test_a_new_cluster_is_private_until_it_is_told_otherwise(tmp_path: Path) -> None:
+def test_buckets_of_a_new_cluster_are_private_by_default(tmp_path: Path) -> None:
     async def main() -> None:
         async with first_node(tmp_path) as (_, admin, _):
             await admin.admin("s3_bucket_set", name="talks", public=True)

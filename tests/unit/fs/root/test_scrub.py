@@ -1,4 +1,4 @@
-"""The scrub job: a plain one meets what is missing, not only what is damaged, and says both."""
+"""A plain scrub finds and reports missing fragments as well as corrupt ones."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SEGMENTS = tuple(n.to_bytes(16, "big") for n in range(1, 41))
 
 
 class Cluster:
-    """Four storage nodes that hold 2+1 fragments; `lost` are not there any more."""
+    """Four storage nodes with 2+1 fragments, which `lose` can remove."""
 
     def __init__(self) -> None:
         self.held = {
@@ -79,7 +79,7 @@ class Cluster:
         )
 
     def lose(self, node: int, segments: tuple[bytes, ...] = SEGMENTS) -> int:
-        """Take fragments from a node; give how many."""
+        """Remove fragments from a node and return how many."""
         gone = [key for key in self.held if key[0] == node and key[1] in segments]
         for key in gone:
             del self.held[key]
@@ -93,9 +93,9 @@ class Cluster:
         del timeout_s
         await trio.lowlevel.checkpoint()
         if method == "store.verify":
-            found, self.damaged = self.damaged, ()
+            findings, self.damaged = self.damaged, ()
             return VerifyReply(last=b"", last_index=0, end=True, fragments=1, bytes_read=1,
-                               findings=found), b""  # fmt: skip
+                               findings=findings), b""  # fmt: skip
         assert method == "store.list"
         rows = sorted((s, i) for (n, s), i in self.held.items() if n == node and s > request.after)
         fragments = tuple(
@@ -106,19 +106,19 @@ class Cluster:
         return ListFragmentsReply(fragments=fragments, end=len(rows) <= request.limit), b""
 
     async def step(self, after: bytes, *, repair: bool) -> Step:
-        """Prove five segments, as `Stripes` does."""
+        """Verify five segments, as `Stripes` does."""
         self.steps.append(after)
         page = [s for s in SEGMENTS if s > after][:5]
-        found = []
+        findings = []
         for segment in page:
             for index, node in enumerate(self.members(segment)):
                 if (node, segment) not in self.held:
                     key = f"{segment.hex()}.{index}"
-                    found.append(Finding(kind="fragment", key=key, where=f"s{node} d", detail="",
+                    findings.append(Finding(kind="fragment", key=key, where=f"s{node} d", detail="",
                                          repaired=repair))  # fmt: skip
                     if repair:
                         self.held[node, segment] = index
-        return Step(after=page[-1], end=page[-1] == SEGMENTS[-1], bytes_read=1, findings=found)
+        return Step(after=page[-1], end=page[-1] == SEGMENTS[-1], bytes_read=1, findings=findings)
 
 
 def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
@@ -139,17 +139,17 @@ def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
 
 @pytest.fixture(params=[3, 1000])
 def cluster(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Cluster:
-    """With pages that end within a walk, and with one page for all."""
+    """A cluster whose listings take either many small pages or a single one."""
     monkeypatch.setattr(gaps, "PAGE", request.param)
     return Cluster()
 
 
-def test_where_nothing_is_missing_nothing_is_proved(cluster: Cluster) -> None:
+def test_no_stripe_is_verified_when_no_fragment_is_missing(cluster: Cluster) -> None:
     assert scrub(cluster) == {"findings": 0, "mended": 0, "where": [], "skipped": []}
     assert cluster.steps == []
 
 
-def test_what_an_emptied_node_lacks_is_found_counted_and_mended(cluster: Cluster) -> None:
+def test_the_fragments_of_an_emptied_node_are_found_counted_and_repaired(cluster: Cluster) -> None:
     count = cluster.lose(1)
     cluster.disks[1] = b"the lost one"
     assert scrub(cluster, repair=False) == {
@@ -167,7 +167,7 @@ def test_what_an_emptied_node_lacks_is_found_counted_and_mended(cluster: Cluster
     assert scrub(cluster)["findings"] == 0
 
 
-def test_one_gap_has_only_its_neighbours_read(cluster: Cluster) -> None:
+def test_one_gap_causes_only_one_page_to_be_verified(cluster: Cluster) -> None:
     assert cluster.lose(3, SEGMENTS[20:21]) == 1
     cluster.damaged = (Finding(kind="fragment", key="k", where="s2 d", detail="", repaired=True),)
     result = scrub(cluster)
@@ -175,35 +175,35 @@ def test_one_gap_has_only_its_neighbours_read(cluster: Cluster) -> None:
     assert cluster.steps == [SEGMENTS[19]]
 
 
-def test_what_is_being_written_or_lies_on_a_node_that_is_away_is_no_gap(cluster: Cluster) -> None:
+def test_writes_in_flight_and_fragments_on_offline_nodes_are_not_gaps(cluster: Cluster) -> None:
     cluster.lose(2, SEGMENTS[:3])
     cluster.young.update(SEGMENTS[:3])
     cluster.lose(4)
     cluster.states[4] = NodeState.OUT
-    found = gaps.Gaps(view=cluster.view, calls=cluster)  # type: ignore[arg-type]
+    search = gaps.Gaps(view=cluster.view, calls=cluster)  # type: ignore[arg-type]
 
     async def main() -> list[bytes]:
-        after, said, end = b"", [], False
+        after, segments, end = b"", [], False
         while not end:
-            step = await found.step(after, ())
+            step = await search.step(after, ())
             after, end = step.after, step.end
-            said += step.gaps
-        return said
+            segments += step.gaps
+        return segments
 
     assert trio.run(main) == []
     cluster.states[4] = NodeState.IN
-    found = gaps.Gaps(view=cluster.view, calls=cluster)  # type: ignore[arg-type]
+    search = gaps.Gaps(view=cluster.view, calls=cluster)  # type: ignore[arg-type]
     assert trio.run(main) == [s for s in SEGMENTS[3:] if 4 in cluster.members(s)]
 
 
-def test_a_scrub_of_one_node_looks_at_what_that_should_hold(cluster: Cluster) -> None:
+def test_a_scrub_of_one_node_checks_only_its_fragments(cluster: Cluster) -> None:
     cluster.lose(1)
     assert scrub(cluster, nodes=(4,))["findings"] == 0
     assert scrub(cluster, nodes=(1,))["findings"] > 0
 
 
-def test_an_older_leader_reads_how_far_a_scrub_is() -> None:
-    """Its place has fewer fields: those that follow are passed over."""
+def test_an_older_leader_can_read_the_scrub_cursor() -> None:
+    """An older leader's cursor has fewer fields, and it ignores the extra ones."""
 
     class Place(msgspec.Struct, array_like=True, kw_only=True):
         stage: str = "rest"
@@ -214,5 +214,5 @@ def test_an_older_leader_reads_how_far_a_scrub_is() -> None:
 
     from cfs.fs.root.checks import scrub as now  # noqa: PLC0415 - shadowed by the function above
 
-    written = msgspec.msgpack.encode(now.Place(stage="gaps", after=b"a", mended=3))
+    written = msgspec.msgpack.encode(now.Place(stage="gaps", after=b"a", repaired=3))
     assert msgspec.msgpack.decode(written, type=Place).after == b"a"

@@ -1,4 +1,4 @@
-"""The root service of one node: making the cluster, tokens, enrolment, sessions, keys, status."""
+"""One node's root service: cluster creation, tokens, enrolment, sessions, keys, status."""
 
 from __future__ import annotations
 
@@ -62,17 +62,17 @@ class FakeShards:
 
 
 class Cluster:
-    """Everything the first meta node wires for the root group."""
+    """The root group components of a cluster's first metadata node."""
 
     def __init__(self, path: Path) -> None:
         self.clock, self.entropy = FixedClock(), SeededEntropy()
         self.member = create_cluster(path, PLAN, clock=self.clock, entropy=self.entropy)
         self.home = NodeDirectory(path)
-        known = self.home.load_map()
-        assert known is not None
+        cluster_map = self.home.load_map()
+        assert cluster_map is not None
         self.host = FakeHost(1)
         bootstrap.start_groups(self.host, self.home)
-        self.view = ClusterView(known, node_id=1)
+        self.view = ClusterView(cluster_map, node_id=1)
         self.replica = RootReplica(self.host, self.view)
         self.detector = Detector()
         self.vault = Vault(self.home.master_key(), self.entropy)
@@ -124,8 +124,8 @@ class Cluster:
         return reply
 
     async def add_storage(self, name: str) -> int:
-        made = await self.admin("token_create", role="storage")
-        reply = await self.enrol(made["token"], new_key(), name, host="127.0.0.1", port=7100)
+        created = await self.admin("token_create", role="storage")
+        reply = await self.enrol(created["token"], new_key(), name, host="127.0.0.1", port=7100)
         return reply.node_id
 
     async def beat(self, node_id: int, name: str, role: str = "storage", **fields: Any) -> None:
@@ -133,7 +133,7 @@ class Cluster:
         await self.ask("root.heartbeat", request, peer(role, name))
 
     async def settle(self) -> None:
-        """What `LedRoot` does twice a second."""
+        """Run failure detection and placement, as the root leader does twice a second."""
         now = trio.current_time()
         for change in self.detector.look(now, self.replica.nodes(), 3):
             await self.replica.propose(commands.SetStates(changes=(change,)))
@@ -141,11 +141,11 @@ class Cluster:
             await self.placer.look()
 
 
-def run(tmp_path: Path, story: Callable[[Cluster], Awaitable[None]]) -> None:
+def run(tmp_path: Path, scenario: Callable[[Cluster], Awaitable[None]]) -> None:
     async def main() -> None:
         cluster = Cluster(tmp_path / "m1")
         await cluster.make()
-        await story(cluster)
+        await scenario(cluster)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -155,8 +155,8 @@ async def refused(error: type[CfsError], answer: Awaitable[Any]) -> None:
         await answer
 
 
-def test_a_cluster_is_made_once(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_a_cluster_is_created_only_once(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         with pytest.raises(Refused):
             create_cluster(c.home.path, PLAN, clock=c.clock, entropy=c.entropy)
         assert c.home.genesis() is None
@@ -170,11 +170,11 @@ def test_a_cluster_is_made_once(tmp_path: Path) -> None:
         serials = [x["serial"] for x in (await c.admin("certificate_list"))["certificates"]]
         assert f"{admin.identity().subject.serial:x}" in serials
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_sessions_and_keys(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         given = [(await c.ask("root.session", root.NewSession(client="c"))).session
                  for _ in range(3)]  # fmt: skip
         assert given == [1, 2, 3]
@@ -186,11 +186,11 @@ def test_sessions_and_keys(tmp_path: Path) -> None:
         assert after[2] != keys[1]
         assert c.view.map.key_version == 2
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_enrolment(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         text = (await c.admin("token_create", role="meta"))["token"]
         key = new_key()
         await refused(Refused, c.enrol(text, key, "m2", role="storage"))
@@ -212,11 +212,11 @@ def test_enrolment(tmp_path: Path) -> None:
                              csr=make_request(new_key()))  # fmt: skip
         await refused(Refused, c.ask("root.enrol", request, peer("enrol", "y", 12345)))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_renewal_and_revocation(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         await c.add_storage("s1")
         request = root.RenewCertificate(csr=make_request(new_key()))
         reply = await c.ask("root.renew", request, peer("storage", "s1"))
@@ -230,23 +230,23 @@ def test_renewal_and_revocation(tmp_path: Path) -> None:
         await refused(Malformed, c.admin("revoke", node="s1", why="x"))
         await refused(Malformed, c.admin("explode"))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 DAY_NS = 86_400 * 10**9
 
 
 def holder(reply: root.EnrolReply) -> Any:
-    """Give the peer who shows this certificate."""
+    """Return the peer that presents this certificate."""
     subject = subject_of(reply.certificate)
     return SimpleNamespace(
         role=subject.role, name=subject.name, serial=subject.serial, subject=subject
     )
 
 
-async def renew(c: Cluster, who: Any, **fields: Any) -> root.EnrolReply:
+async def renew(c: Cluster, member: Any, **fields: Any) -> root.EnrolReply:
     request = root.RenewCertificate(csr=make_request(new_key()), **fields)
-    reply: root.EnrolReply = await c.ask("root.renew", request, who)
+    reply: root.EnrolReply = await c.ask("root.renew", request, member)
     return reply
 
 
@@ -255,60 +255,60 @@ async def client(c: Cluster, name: str, key: bytes = b"") -> Any:
     return holder(await c.enrol(text, key or new_key(), name))
 
 
-def test_revoked_stays_revoked_and_away_comes_back_after_years(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_after_years_offline_members_can_renew_unless_revoked(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         c.clock.now_ns = NOW_NS
-        stolen, away = await client(c, "stolen"), await client(c, "away")
+        stolen, offline = await client(c, "stolen"), await client(c, "away")
         await c.admin("revoke", name="stolen", role="client")
         for day in range(0, 800, 100):
             c.clock.now_ns = NOW_NS + day * DAY_NS
             await renew(c, peer("meta", "m1"))
         assert c.view.refused(stolen.serial)
         await refused(Refused, renew(c, stolen))
-        again = holder(await renew(c, away))
+        again = holder(await renew(c, offline))
         assert not again.subject.ended(c.clock.now_ns / 1e9)
-        # One that is away still can be revoked.
+        # A member can be revoked while it is offline.
         c.clock.now_ns += 400 * DAY_NS
         assert (await c.admin("revoke", name="away", role="client"))["revoked"] == 2
         await refused(Refused, renew(c, again))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_what_an_older_version_forgot_is_let_in_unless_it_may_have_been_revoked(
+def test_an_unrecorded_certificate_is_admitted_unless_it_may_have_been_revoked(
     tmp_path: Path,
 ) -> None:
     async def forget(c: Cluster) -> None:
-        """Renew as older versions do."""
+        """Renew a certificate as older versions do, which deletes expired records."""
         command = commands.IssueCertificate(
             serial=c.clock.now_ns // DAY_NS, role="meta", name="m1", node_id=1,
             expires_ms=c.clock.now_ns // 10**6 + 10**9, now_ms=c.clock.now_ns // 10**6,
         )  # fmt: skip
         await c.replica.propose(command)
 
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         c.clock.now_ns = NOW_NS
-        away = await client(c, "away")
+        offline = await client(c, "away")
         c.clock.now_ns += 40 * DAY_NS
         await forget(c)
-        await renew(c, away)
+        await renew(c, offline)
         late, stolen = await client(c, "late"), await client(c, "stolen")
         await c.admin("revoke", name="stolen", role="client")
         c.clock.now_ns += 40 * DAY_NS
         await forget(c)
         await refused(NotFound, c.admin("readmit", name="late", role="client"))
-        for who in (late, stolen):
+        for member in (late, stolen):
             with pytest.raises(Refused, match="cfs node readmit --name"):
-                await renew(c, who)
+                await renew(c, member)
         await c.admin("readmit", name="late", role="client")
         await renew(c, late)
         await refused(Refused, renew(c, stolen))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_who_is_revoked_while_it_renews_gets_nothing(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_a_member_revoked_during_renewal_gets_no_valid_certificate(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         thief = await client(c, "thief")
         propose = c.replica.propose
 
@@ -322,15 +322,15 @@ def test_who_is_revoked_while_it_renews_gets_nothing(tmp_path: Path) -> None:
         listed = (await c.admin("certificate_list"))["certificates"]
         assert [x["revoked"] for x in listed if x["name"] == "thief"] == [True, True]
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_renewing_and_revoking_do_not_cross(tmp_path: Path) -> None:
-    """Whatever the thief asks for while it is shut out, nothing of it stays in force."""
+def test_renewal_does_not_race_with_revocation(tmp_path: Path) -> None:
+    """No certificate issued to a member during its revocation remains valid."""
 
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         thief = await client(c, "thief")
-        propose, asked = c.replica.propose, 0
+        propose, attempts = c.replica.propose, 0
 
         async def slowly(command: Any) -> int:
             await trio.sleep(0.01)
@@ -339,11 +339,11 @@ def test_renewing_and_revoking_do_not_cross(tmp_path: Path) -> None:
         c.replica.propose = slowly  # type: ignore[method-assign]
 
         async def again() -> None:
-            nonlocal asked
+            nonlocal attempts
             for _ in range(5):
                 with contextlib.suppress(Refused):
                     await renew(c, thief)
-                asked += 1
+                attempts += 1
 
         async with trio.open_nursery() as nursery:
             for _ in range(4):
@@ -355,23 +355,23 @@ def test_renewing_and_revoking_do_not_cross(tmp_path: Path) -> None:
                 root.Admin(command="revoke", arguments={"name": "thief", "role": "client"}), b"",
             )  # fmt: skip
         listed = (await c.admin("certificate_list"))["certificates"]
-        assert asked == 20
+        assert attempts == 20
         assert {x["revoked"] for x in listed if x["name"] == "thief"} == {True}
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_a_certificate_on_no_record_can_be_revoked(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         assert (await c.admin("revoke", serial="1234abcd"))["revoked"] == 1
         assert c.view.refused(0x1234ABCD)
         await refused(Refused, renew(c, peer("client", "selfmade", 0x1234ABCD)))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_a_name_belongs_to_one_member(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         c.clock.now_ns = NOW_NS
         key = new_key()
         text = (await c.admin("token_create", role="client"))["token"]
@@ -384,7 +384,7 @@ def test_a_name_belongs_to_one_member(tmp_path: Path) -> None:
         second = await client(c, "x")
         assert c.view.refused(first.serial)
         assert not c.view.refused(second.serial)
-        # Free, too, when its certificate has ended; who had it does not come back as its double.
+        # A name is also free once its certificate expires; its former holder cannot return.
         c.clock.now_ns += 31 * DAY_NS
         third = await client(c, "x")
         await refused(Refused, renew(c, second))
@@ -395,47 +395,47 @@ def test_a_name_belongs_to_one_member(tmp_path: Path) -> None:
         await c.admin("node_state", node="s1", state="out")
         assert await c.add_storage("s1") == 3
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_an_expired_token_names_the_cluster_clock(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         c.clock.now_ns = NOW_NS
         text = (await c.admin("token_create", role="client", valid_s=3600))["token"]
         c.clock.now_ns += DAY_NS
         with pytest.raises(Refused, match=moment(c.clock.now_ns // 10**6)):
             await c.enrol(text, new_key(), "late")
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_another_node_lends_what_an_older_leader_takes(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_a_follower_issues_an_interim_certificate_for_an_older_leader(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         c.clock.now_ns = NOW_NS
-        away, stolen = await client(c, "away"), await client(c, "stolen")
+        offline, stolen = await client(c, "away"), await client(c, "stolen")
         await c.admin("revoke", name="stolen", role="client")
         c.clock.now_ns += 400 * DAY_NS
         c.host.groups[0].is_leader = False
-        await refused(NotLeader, renew(c, away))
-        lent = holder(await renew(c, away, interim=True))
-        assert (lent.role, lent.name) == ("client", "away")
-        assert lent.subject.not_after_s == c.clock.now_ns // 10**9 + INTERIM_S
+        await refused(NotLeader, renew(c, offline))
+        interim = holder(await renew(c, offline, interim=True))
+        assert (interim.role, interim.name) == ("client", "away")
+        assert interim.subject.not_after_s == c.clock.now_ns // 10**9 + INTERIM_S
         await refused(Refused, renew(c, stolen, interim=True))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_a_metadata_node_makes_an_administrator(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
-        made = holder(await renew(c, peer("meta", "m1"), administrator="ops"))
-        assert (made.role, made.name) == ("admin", "ops")
+def test_only_a_metadata_node_can_create_an_administrator(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
+        created = holder(await renew(c, peer("meta", "m1"), administrator="ops"))
+        assert (created.role, created.name) == ("admin", "ops")
         await refused(Refused, renew(c, peer("storage", "s1"), administrator="ops"))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_authority_changes_in_three_steps(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_the_ca_rotates_in_three_steps(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         async def renew() -> None:
             request = root.RenewCertificate(csr=make_request(new_key()))
             await c.ask("root.renew", request, peer("meta", "m1"))
@@ -457,11 +457,11 @@ def test_authority_changes_in_three_steps(tmp_path: Path) -> None:
         assert (await c.admin("ca_retire"))["version"] == 3
         assert trusted() == 1
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_storage_comes_in_and_placement_follows(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         for number in (1, 2, 3):
             node = await c.add_storage(f"s{number}")
             await c.beat(node, f"s{number}")
@@ -484,11 +484,11 @@ def test_storage_comes_in_and_placement_follows(tmp_path: Path) -> None:
         assert added.state == NodeState.IN
         assert c.view.map.placement == before
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_status_names_what_is_wrong(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_status_reports_problems(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         for number in (1, 2, 3):
             await c.add_storage(f"s{number}")
         await c.beat(2, "s1", store=StoreStat(capacity=9, free=0, full=True, corrupt_reads=4))
@@ -499,10 +499,10 @@ def test_status_names_what_is_wrong(tmp_path: Path) -> None:
         text = "\n".join(status.problems)
         assert "shard 1 has no leader" in text
         assert "storage node s1 is full" in text
-        assert "refused 4 reads" in text
-        assert "2 storage domains are in" in text
-        assert "1 metadata nodes: metadata survives" in text
-        assert "storage node s3 has joined and was not heard of yet" in text
+        assert "had 4 checksum errors on reads" in text
+        assert "2 storage failure domains are available" in text
+        assert "only 1 of the 3 metadata nodes needed" in text
+        assert "storage node s3 has joined but has sent no heartbeat yet" in text
         assert "3 metadata replicas are being built" in text
         assert status.health == "down"
         assert (status.inodes, status.logical_bytes, status.leader) == (3, 10, 1)
@@ -510,11 +510,11 @@ def test_status_names_what_is_wrong(tmp_path: Path) -> None:
         assert status.nodes[0].heartbeat.rss_anon > 1 << 20
         assert [w.name for w in status.workers] == ["placement"]
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_node_commands(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         for number in (1, 2, 3):
             node = await c.add_storage(f"s{number}")
             await c.beat(node, f"s{number}")
@@ -530,11 +530,11 @@ def test_node_commands(tmp_path: Path) -> None:
         assert states == {"m1": "in", "s1": "in", "s2": "draining", "s3": "in"}
         await refused(Malformed, c.admin("node_state", node=3, state="down"))
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
-def test_others_point_to_the_leader(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+def test_followers_redirect_to_the_leader(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
         group = c.host.groups[0]
         group.is_leader, group.leader = False, 3
         for method, request in (
@@ -547,11 +547,11 @@ def test_others_point_to_the_leader(tmp_path: Path) -> None:
             assert caught.value.leader == 3
         assert (await c.ask("root.map", root.GetMap())).map is not None
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_root_calls_follow_the_leader_and_the_sender_beats(tmp_path: Path) -> None:
-    async def story(c: Cluster) -> None:
+    async def scenario(c: Cluster) -> None:
         await c.add_storage("s1")
         client = ClusterView(c.view.map)
         client.attach(c.calls)
@@ -571,7 +571,7 @@ def test_root_calls_follow_the_leader_and_the_sender_beats(tmp_path: Path) -> No
         assert heartbeat.store is not None
         assert heartbeat.store.capacity == 7
 
-    run(tmp_path, story)
+    run(tmp_path, scenario)
 
 
 def test_disks_above_a_watermark_are_named_the_fullest_first() -> None:
@@ -585,15 +585,15 @@ def test_disks_above_a_watermark_are_named_the_fullest_first() -> None:
             heartbeat=beat,
         )  # fmt: skip
 
-    said = watermarks([node("a", 50), node("b", 19), node("c", 3)], SettingsRecord())
-    assert [text.split(":")[0] for text in said] == [
+    messages = watermarks([node("a", 50), node("b", 19), node("c", 3)], SettingsRecord())
+    assert [text.split(":")[0] for text in messages] == [
         "disk d of c is 97 % full", "disk d of b is 81 % full",
     ]  # fmt: skip
-    assert "NOW" in said[0]
-    assert "NOW" not in said[1]
+    assert "NOW" in messages[0]
+    assert "NOW" not in messages[1]
 
 
-def test_cut_points_stay_when_volume_keys_change(tmp_path: Path) -> None:
+def test_the_chunking_seed_survives_volume_key_rotation(tmp_path: Path) -> None:
     async def main() -> None:
         c = Cluster(tmp_path / "m1")
         await c.make()

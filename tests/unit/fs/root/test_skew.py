@@ -1,4 +1,4 @@
-"""The status names the clock that is wrong, whoever leads; nothing ends early by such a clock."""
+"""The status names any node with a wrong clock, and such a clock expires nothing early."""
 
 from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.fs.root.health.detector import Beat
@@ -8,8 +8,8 @@ NOW_MS = 1_790_000_000_000
 HOUR_MS = 3_600_000
 
 
-def node(name, ahead_ms, *, seen_ms_ago=300, tells=True):
-    now_ms = NOW_MS - seen_ms_ago + ahead_ms if tells else 0
+def node(name, ahead_ms, *, seen_ms_ago=300, reports_time=True):
+    now_ms = NOW_MS - seen_ms_ago + ahead_ms if reports_time else 0
     beat = Heartbeat(node_id=1, epoch=1, started_ms=1, now_ms=now_ms)
     return NodeStatus(
         node_id=1, name=name, role="meta", address="a", state="in", seen_ms_ago=seen_ms_ago,
@@ -17,25 +17,25 @@ def node(name, ahead_ms, *, seen_ms_ago=300, tells=True):
     )  # fmt: skip
 
 
-def test_clocks_that_agree_are_not_worth_a_word():
+def test_clocks_that_agree_are_not_reported():
     assert skews([]) == ()
     assert skews([node("a", 0), node("b", SKEW_MS_MAX), node("c", -300, seen_ms_ago=900)]) == ()
 
 
-def test_the_one_that_is_off_is_named_the_worst_first():
-    said = skews([node("a", 0), node("b", HOUR_MS), node("c", 40), node("d", -24 * HOUR_MS)])
-    assert [text.split(":")[0] for text in said] == [
+def test_skewed_clocks_are_reported_worst_first():
+    messages = skews([node("a", 0), node("b", HOUR_MS), node("c", 40), node("d", -24 * HOUR_MS)])
+    assert [text.split(":")[0] for text in messages] == [
         "the clock of d is 1 d behind those of most nodes",
         "the clock of b is 1 h ahead of those of most nodes",
     ]
 
 
-def test_nodes_that_do_not_tell_or_fell_silent_are_left_out():
-    assert skews([node("a", 0), node("old", 0, tells=False), node("b", 1)]) == ()
+def test_nodes_without_a_recent_clock_reading_are_ignored():
+    assert skews([node("a", 0), node("old", 0, reports_time=False), node("b", 1)]) == ()
     assert skews([node("a", 0), node("b", HOUR_MS, seen_ms_ago=60_000)]) == ()
 
 
-def test_what_lies_in_the_trash_does_not_go_by_a_clock_that_is_a_year_ahead():
+def test_a_clock_that_is_a_year_ahead_is_capped_at_the_median():
     year_ms = 365 * 24 * HOUR_MS
     beats = {
         number: Beat(at=100.0, heartbeat=Heartbeat(

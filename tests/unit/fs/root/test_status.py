@@ -1,7 +1,7 @@
-"""A cluster in every state that lowers its redundancy, reach or safety, and what its status says.
+"""The status of a cluster in every state that lowers redundancy, reachability or safety.
 
-`cfs explain` is asked for a file with a segment in every placement group: what survives by the
-status, from the map and the heartbeats, is what survives by the fragments that are there.
+Each test also runs `cfs explain` on a file with a segment in every placement group. The redundancy
+that the status derives from the map and heartbeats must equal that of the actual fragments.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def disk(name: str, *, free: int = 900, usable: bool = True) -> DiskStat:
 
 
 class World:
-    """Three metadata and six storage nodes, all well, until a test changes something."""
+    """Three metadata and six storage nodes, healthy until a test injects a fault."""
 
     def __init__(self, profile: Profile) -> None:
         self.host = FakeHost(1)
@@ -101,11 +101,11 @@ class World:
         }  # fmt: skip
 
     @staticmethod
-    def loads(role: str, **figures: int) -> tuple[GroupLoad, ...]:
-        shown = {"term": 1, "leader": 1, "applied": 9, "committed": 9, "last": 9, **figures}
-        return tuple(GroupLoad(group=g, role=role, **shown) for g in range(SHARDS + 1))
+    def loads(role: str, **overrides: int) -> tuple[GroupLoad, ...]:
+        values = {"term": 1, "leader": 1, "applied": 9, "committed": 9, "last": 9, **overrides}
+        return tuple(GroupLoad(group=g, role=role, **values) for g in range(SHARDS + 1))
 
-    # --- what may happen to it
+    # --- faults
 
     def certificate(self, number: int, *, expires_ms: int) -> None:
         records.put_certificate(
@@ -116,10 +116,10 @@ class World:
         )
 
     def change(self, number: int, **fields: Any) -> None:
-        known = records.get(self.kv, NodeRecord, records.number_key(records.NODE_PREFIX, number))
-        assert known is not None
-        node = msgspec.structs.replace(known.node, **fields)
-        records.put_node(self.kv, msgspec.structs.replace(known, node=node))
+        record = records.get(self.kv, NodeRecord, records.number_key(records.NODE_PREFIX, number))
+        assert record is not None
+        node = msgspec.structs.replace(record.node, **fields)
+        records.put_node(self.kv, msgspec.structs.replace(record, node=node))
 
     def lose(self, *numbers: int, state: NodeState = NodeState.DOWN) -> None:
         for number in numbers:
@@ -127,13 +127,13 @@ class World:
             del self.beats[number]
             self.cut.add(number)
 
-    def say(self, number: int, **fields: Any) -> None:
+    def report(self, number: int, **fields: Any) -> None:
         self.beats[number] = msgspec.structs.replace(self.beats[number], **fields)
 
     def store(self, number: int, **fields: Any) -> None:
-        shown = self.beats[number].store
-        assert shown is not None
-        self.say(number, store=msgspec.structs.replace(shown, **fields))
+        values = self.beats[number].store
+        assert values is not None
+        self.report(number, store=msgspec.structs.replace(values, **fields))
 
     def job(self, kind: str, state: JobState) -> None:
         record = JobRecord(
@@ -145,12 +145,12 @@ class World:
     def fail(self, worker: str) -> None:
         self.workers.append(WorkerStatus(name=worker, node="m1", state="idle", last_error="why"))
 
-    # --- what is asked of it
+    # --- queries
 
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
     ) -> tuple[Any, Any]:
-        """Answer `store.list` as a node that has all it should, or nothing, or is not there."""
+        """Serve `store.list` as a complete, an empty or an unreachable node."""
         del payload, timeout_s
         assert method == "store.list"
         if node in self.cut:
@@ -163,14 +163,14 @@ class World:
         ), b""
 
     def segments(self) -> list[bytes]:
-        """Give a segment of every placement group."""
-        found: dict[int, bytes] = {}
+        """Return one segment of every placement group."""
+        result: dict[int, bytes] = {}
         number = 0
-        while len(found) < GROUPS:
+        while len(result) < GROUPS:
             number += 1
             segment = number.to_bytes(16, "big")
-            found.setdefault(placement_group_of(SegmentId(segment), GROUPS), segment)
-        return list(found.values())
+            result.setdefault(placement_group_of(SegmentId(segment), GROUPS), segment)
+        return list(result.values())
 
     async def ask_shard(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
         del request, timeout_s
@@ -193,11 +193,11 @@ class World:
     async def attributes(self, _ino: int, _snapshot: int) -> Any:
         return SimpleNamespace(mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1)
 
-    async def look(self) -> tuple[root.Status, Explained]:
-        """Give the status, and what is said of a file that lies in every placement group."""
-        known = read_map(self.kv)
-        assert known is not None
-        self.view = ClusterView(known, node_id=1)
+    async def observe(self) -> tuple[root.Status, Explained]:
+        """Return the status, and the explanation of a file that spans all placement groups."""
+        cluster_map = read_map(self.kv)
+        assert cluster_map is not None
+        self.view = ClusterView(cluster_map, node_id=1)
         detector = Detector()
         detector.begin(trio.current_time())
         for _ in range(14):  # seven seconds
@@ -212,13 +212,15 @@ class World:
         ).build()  # fmt: skip
         self.silent_shards.clear()
         paths: Any = self
-        told = await Explainer(view=self.view, calls=self, shards=shards, paths=paths).explain(1)
-        return status, told
+        explained = await Explainer(view=self.view, calls=self, shards=shards, paths=paths).explain(
+            1
+        )
+        return status, explained
 
 
-def look(world: World) -> tuple[root.Status, Explained]:
-    """Look at a cluster, on a clock that does not wait."""
-    return trio.run(world.look, clock=trio.testing.MockClock(autojump_threshold=0))
+def observe(world: World) -> tuple[root.Status, Explained]:
+    """Return a cluster's status and file explanation, on virtual time."""
+    return trio.run(world.observe, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def lost_disk(w: World) -> None:
@@ -242,29 +244,29 @@ def full_disk(w: World) -> None:
 
 def cut_off(w: World) -> None:
     for number in (1, 2, 12):
-        w.say(number, unreached={11: "connection refused"})
+        w.report(number, unreached={11: "connection refused"})
     w.cut.add(11)
 
 
 def one_way(w: World) -> None:
-    w.say(2, unreached={11: "timed out", 12: "timed out"})
+    w.report(2, unreached={11: "timed out", 12: "timed out"})
 
 
 def behind(w: World) -> None:
-    w.say(2, groups=w.loads("follower", applied=4))
+    w.report(2, groups=w.loads("follower", applied=4))
 
 
-def doubtful(w: World) -> None:
-    w.say(2, groups=w.loads("doubtful"))
+def recovering(w: World) -> None:
+    w.report(2, groups=w.loads("doubtful"))
 
 
 def stuck(w: World) -> None:
-    w.say(1, groups=w.loads("leader", last=12))
+    w.report(1, groups=w.loads("leader", last=12))
 
 
 def finding(w: World) -> None:
-    found = Finding(kind="fragment", key="k", where="s1", detail="damaged")
-    findings.note(w.kv, commands.NoteFindings(findings=(found,), now_ms=1))
+    result = Finding(kind="fragment", key="k", where="s1", detail="damaged")
+    findings.note(w.kv, commands.NoteFindings(findings=(result,), now_ms=1))
 
 
 def late_snapshot(w: World) -> None:
@@ -273,7 +275,7 @@ def late_snapshot(w: World) -> None:
     w.fail("snapshots")
 
 
-def untold_trash(w: World) -> None:
+def unpropagated_trash(w: World) -> None:
     w.kv.put(records.TRASH_KEY, records.encode(TrashRecord(keep_s=60, told=False)))
     w.fail("snapshots")
 
@@ -296,109 +298,155 @@ def outgrown_and_empty(w: World) -> None:
         records.put_list(w.kv, number, PlacementRecord(members=kept))
 
 
-BARE = "placement groups survive no further loss"
+BARE = "placement groups cannot survive another failure"
 STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
     "storage node down": (
-        lambda w: w.lose(11), "degraded", (f"{BARE}: start s1", "storage node s1 (h11:7) is down"),
+        lambda w: w.lose(11),
+        "degraded",
+        (f"{BARE}: start s1", "storage node s1 (h11:7) is down"),
     ),
     "storage node with software that is too old": (
-        outgrown, "degraded",
-        ("s1 (h11:7) is refused, as cfs 0.1.0 is too old for level 1: install there",),
+        outgrown,
+        "degraded",
+        ("s1 (h11:7) is refused, as cfs 0.1.0 is too old for feature level 1: install the",),
     ),
     "empty storage node with software that is too old": (
-        outgrown_and_empty, "ok", ("s1 is refused, as cfs 0.1.0 is too old",),
+        outgrown_and_empty,
+        "ok",
+        ("s1 is refused, as cfs 0.1.0 is too old",),
     ),
     "storage node out": (
-        lambda w: w.lose(11, state=NodeState.OUT), "degraded",
-        (f"{BARE}: what s1 held is made anew", "lack a member that is out"),
+        lambda w: w.lose(11, state=NodeState.OUT),
+        "degraded",
+        (f"{BARE}: the data of s1 is being rebuilt", "have a member that is out"),
     ),
     "two storage nodes down": (
-        lambda w: w.lose(11, 12), "down", ("lack more members than they survive", "start s1, s2"),
+        lambda w: w.lose(11, 12),
+        "down",
+        ("have lost too many members", "start s1, s2"),
     ),
     "disk replaced by an empty one": (
-        lost_disk, "degraded", (f"{BARE}: bring back the disks of s1", "s1 lacks 1 of 1 disks"),
+        lost_disk,
+        "degraded",
+        (f"{BARE}: bring back the disks of s1", "s1 lacks 1 of 1 disks"),
     ),
     "disk failed": (failed_disk, "degraded", (BARE, "disk s1 failed (EIO)")),
-    "fragments lost": (lost_fragments, "degraded", (BARE, "s1 lost fragments to damage")),
+    "fragments lost": (lost_fragments, "degraded", (BARE, "s1 lost fragments to disk corruption")),
     "storage node full": (full_disk, "degraded", ("storage node s1 is full",)),
     "storage node that others cannot reach": (
-        cut_off, "degraded",
-        ("m1, m2, s2 cannot reach s1 at h11:7", "connection refused", f"{BARE}: let others reach"),
+        cut_off,
+        "degraded",
+        ("m1, m2, s2 cannot reach s1 at h11:7", "connection refused", f"{BARE}: make s1 reachable"),
     ),
     "links that do not work": (one_way, "degraded", ("m2 cannot reach s1 at h11:7, s2 at",)),
-    "too few domains": (too_few_domains, "degraded", ("2 storage domains are in, the profile",)),
-    "metadata node down": (
-        lambda w: w.lose(3), "degraded",
-        ("3 of 3 metadata groups survive no further loss of a metadata node: start m3",),
+    "too few domains": (
+        too_few_domains,
+        "degraded",
+        ("2 storage failure domains are available and the profile",),
     ),
-    "metadata replicas doubtful": (
-        doubtful, "degraded", ("m2 does not vote in 3 groups", "survive no further loss of a"),
+    "metadata node down": (
+        lambda w: w.lose(3),
+        "degraded",
+        ("3 of 3 metadata groups cannot survive another metadata node failure: start m3",),
+    ),
+    "metadata replicas recovering": (
+        recovering,
+        "degraded",
+        ("m2 is recovering in 3 groups", "cannot survive another metadata node"),
     ),
     "metadata node behind": (behind, "degraded", ("m2 is behind in 3 groups, by up to 5 entries",)),
     "metadata node full": (
-        lambda w: w.say(2, full="the log"), "degraded", ("disk of metadata node m2 is full",),
+        lambda w: w.report(2, full="the log"),
+        "degraded",
+        ("disk of metadata node m2 is full",),
     ),
     "group that does not commit": (stuck, "degraded", ("shard 1 does not commit",)),
     "shard without a leader": (
-        lambda w: w.silent_shards.add(1), "down", ("shard 1 has no leader",),
+        lambda w: w.silent_shards.add(1),
+        "down",
+        ("shard 1 has no leader",),
     ),
     "no quorum": (lambda w: w.lose(2, 3), "degraded", ("shard 0 has no quorum: 2 of 3",)),
     "open finding": (finding, "degraded", ("1 faults are open (1 fragment)",)),
     "repair failed": (
-        lambda w: w.job("repair", JobState.FAILED), "degraded",
-        ("job 4 (repair) failed (why), and what was lost is not made anew",),
+        lambda w: w.job("repair", JobState.FAILED),
+        "degraded",
+        ("job 4 (repair) failed (why), so lost fragments are not being rebuilt",),
     ),
     "repair paused": (
-        lambda w: w.job("repair", JobState.PAUSED), "degraded", ("cfs admin job resume 4",),
+        lambda w: w.job("repair", JobState.PAUSED),
+        "degraded",
+        ("cfs admin job resume 4",),
     ),
     "another job failed": (
-        lambda w: w.job("clone", JobState.FAILED), "ok", ("job 4 (clone) failed: why",),
+        lambda w: w.job("clone", JobState.FAILED),
+        "ok",
+        ("job 4 (clone) failed: why",),
     ),
     "snapshots not taken": (
-        late_snapshot, "degraded", ("the schedules of /home want fail: why",),
+        late_snapshot,
+        "degraded",
+        ("scheduled snapshots of /home are failing: why",),
     ),
-    "trash not told": (untold_trash, "degraded", ("how long the trash keeps",)),
-    "quotas not watched": (lambda w: w.fail("quotas"), "degraded", ("quotas are not watched",)),
-    "certificate near its end": (
-        lambda w: w.certificate(12, expires_ms=NOW_MS + 2 * DAY_MS), "degraded",
-        ("certificate of storage node s2 ends in 2 days",),
+    "trash retention not propagated": (
+        unpropagated_trash,
+        "degraded",
+        ("trash retention period has not reached",),
+    ),
+    "quotas not watched": (
+        lambda w: w.fail("quotas"),
+        "degraded",
+        ("quota limits are not being monitored",),
+    ),
+    "certificate about to expire": (
+        lambda w: w.certificate(12, expires_ms=NOW_MS + 2 * DAY_MS),
+        "degraded",
+        ("certificate of storage node s2 expires in 2 days",),
     ),
     "versions that differ": (
-        lambda w: w.say(2, version="0"), "ok", ("most nodes run version 1, but 0 on m2",),
+        lambda w: w.report(2, version="0"),
+        "ok",
+        ("most nodes run version 1, but 0 on m2",),
     ),
     "disk nearly full": (
-        lambda w: w.store(11, disks=(disk("s1", free=50),)), "ok", ("disk s1 of s1 is 95 % full",),
+        lambda w: w.store(11, disks=(disk("s1", free=50),)),
+        "ok",
+        ("disk s1 of s1 is 95 % full",),
     ),
-}  # fmt: skip
+}
 
 
-def test_nothing_is_said_of_a_cluster_that_is_well() -> None:
-    status, told = look(World(Profile(2, 1)))
+def test_a_healthy_cluster_reports_no_problems() -> None:
+    status, explained = observe(World(Profile(2, 1)))
     assert (status.health, status.problems) == ("ok", ())
     assert (status.survives, status.meta_survives) == (1, 1)
-    assert told.survives == 1
+    assert explained.survives == 1
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_a_state_is_told_and_what_survives_it(state: str) -> None:
-    happen, health, said = STATES[state]
+def test_each_fault_is_reported_with_the_remaining_redundancy(state: str) -> None:
+    inject, health, phrases = STATES[state]
     world = World(Profile(2, 1))
-    happen(world)
-    status, told = look(world)
-    assert {type(problem) for problem in status.problems} == {str}, "as messages take them"
+    inject(world)
+    status, explained = observe(world)
+    assert {type(problem) for problem in status.problems} == {str}, "plain strings, so they encode"
     text = "\n".join(status.problems)
     assert status.health == health, text
-    for phrase in said:
+    for phrase in phrases:
         assert phrase in text
-    assert status.survives == told.survives
+    assert status.survives == explained.survives
 
 
 @pytest.mark.parametrize(("lost", "left"), [(0, 2), (1, 1), (2, 0), (3, -1)])
 def test_losses_are_counted_down(lost: int, left: int) -> None:
     world = World(Profile(4, 2))
     world.lose(*list(STORES)[:lost])
-    status, told = look(world)
-    assert status.survives == told.survives == left
-    words = {1: "survive only 1 more: start s1", 0: "survive no further loss", -1: "lack more"}
+    status, explained = observe(world)
+    assert status.survives == explained.survives == left
+    words = {
+        1: "can lose only 1 more of their members: start s1",
+        0: "cannot survive another failure",
+        -1: "lost too many",
+    }
     assert words.get(left, "") in "\n".join(status.problems)
     assert (status.health == "down") == (left < 0)

@@ -1,4 +1,4 @@
-"""Scrub's walk over segments: what comes while it looks is no fault."""
+"""Scrub does not report segments that are written during its walk as faults."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Cluster:
 
     def __init__(self, held_after: dict[int, int]) -> None:
         self.held_after = held_after
-        """By node: it holds its fragment from that listing on."""
+        """For each node, the number of listings after which its fragment appears."""
         self.listings = dict.fromkeys(held_after, 0)
         self.proved: list[Stripe] = []
         self.repairers: list[tuple[int, int]] = []
-        """Who was asked to prove, and who was said to repair just then."""
+        """For each verify call: the node called, and the repairer announced at that time."""
         nodes = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in held_after
         ]
@@ -74,12 +74,14 @@ class Shard:
 
 
 def _rest() -> dict[str, Any]:
-    known = {"segment", "index", "data", "parity", "segment_length"}
-    return {f.name: 0 for f in msgspec.structs.fields(FragmentInfo) if f.name not in known}
+    explicit = {"segment", "index", "data", "parity", "segment_length"}
+    return {f.name: 0 for f in msgspec.structs.fields(FragmentInfo) if f.name not in explicit}
 
 
 @pytest.mark.parametrize("held_after", [(0, 0, 0), (0, 1, 0), (1, 1, 1), (2, 2, 2), (9, 9, 9)])
-def test_only_what_stays_away_is_lost(held_after: tuple[int, int, int]) -> None:
+def test_only_fragments_that_stay_missing_are_reported_lost(
+    held_after: tuple[int, int, int],
+) -> None:
     cluster = Cluster(dict(zip((1, 2, 3), held_after, strict=True)))
 
     async def main() -> Step:
@@ -94,7 +96,7 @@ def test_only_what_stays_away_is_lost(held_after: tuple[int, int, int]) -> None:
 
 
 @pytest.mark.parametrize("repair", [True, False])
-def test_who_is_asked_to_repair_a_segment_is_known_as_long_as_it_does(*, repair: bool) -> None:
+def test_the_repairing_node_is_announced_only_during_the_repair(*, repair: bool) -> None:
     cluster = Cluster({1: 0, 2: 0, 3: 0})
 
     async def main() -> None:

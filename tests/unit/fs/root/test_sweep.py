@@ -1,4 +1,4 @@
-"""Every fragment a storage node holds is asked about, however many nodes and pages there are."""
+"""The orphan sweep checks every stored fragment, for any number of nodes and pages."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ class Cluster:
     """Storage nodes with segments of three fragments; shards that refer to most of them."""
 
     def __init__(self, nodes: int, segments: int) -> None:
-        chance = random.Random(f"{nodes}")
+        rng = random.Random(f"{nodes}")
         self.held: dict[int, list[tuple[bytes, int]]] = {n: [] for n in range(nodes)}
         names = [n.to_bytes(16, "big") for n in range(1, segments + 1)]
         for name in names:
-            for index, node in enumerate(chance.sample(range(nodes), FRAGMENTS)):
+            for index, node in enumerate(rng.sample(range(nodes), FRAGMENTS)):
                 self.held[node].append((name, index))
-        self.orphans = set(chance.sample(names, segments // ORPHANS_SHARE))
+        self.orphans = set(rng.sample(names, segments // ORPHANS_SHARE))
         self.silent: set[int] = set()
         self.shard_down = False
-        known = [
+        members = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in self.held
         ]
-        view = SimpleNamespace(map=SimpleNamespace(nodes=known, shard_count=2))
+        view = SimpleNamespace(map=SimpleNamespace(nodes=members, shard_count=2))
         self.sweep = Sweep(view=cast("Any", view), shards=cast("Any", Shards(self)), calls=self)
 
     async def call(self, node: int, _method: str, request: Any, **_how: Any) -> Any:
@@ -70,21 +70,21 @@ class Shards:
         await trio.lowlevel.checkpoint()
         if self.cluster.shard_down:
             raise Unavailable("no leader")
-        asked = queries._QUERY.decode(request.command).segments
-        assert len(asked) <= queries.SEGMENTS_MAX
-        found = tuple(s for s in asked if s in self.cluster.orphans)
-        return InternalReply(result=queries._ENCODER.encode(queries.Segments(found)))
+        segments = queries._QUERY.decode(request.command).segments
+        assert len(segments) <= queries.SEGMENTS_MAX
+        orphans = tuple(s for s in segments if s in self.cluster.orphans)
+        return InternalReply(result=queries._ENCODER.encode(queries.Segments(orphans)))
 
     async def command(self, *_args: Any, **_how: Any) -> Any:
         raise AssertionError
 
 
 async def one_round(cluster: Cluster, limit: int = LIMIT) -> int:
-    """Sweep until every node was gone through; give how many calls that took."""
+    """Sweep until every node is fully listed; return the number of calls."""
     for calls in range(1, 100):
-        found = await cluster.sweep.orphans(limit)
-        assert len(found) <= limit
-        cluster.free(found)
+        orphans = await cluster.sweep.orphans(limit)
+        assert len(orphans) <= limit
+        cluster.free(orphans)
         if not cluster.sweep.midway:
             return calls
     raise AssertionError("the sweep does not come to an end")
@@ -97,13 +97,13 @@ def test_one_round_finds_every_orphan(nodes: int) -> None:
     assert not cluster.orphans
 
 
-def test_what_is_found_at_once_beyond_the_limit_is_given_later() -> None:
+def test_orphans_beyond_the_limit_are_returned_by_later_calls() -> None:
     cluster = Cluster(3, SEGMENTS)
     assert trio.run(one_round, cluster, 7) > len(cluster.held)
     assert not cluster.orphans
 
 
-def test_what_one_pass_may_ask_about_is_bounded_and_the_rest_follows() -> None:
+def test_one_pass_is_bounded_and_later_passes_cover_the_rest() -> None:
     cluster = Cluster(4, 2 * LISTED_MAX)
     assert trio.run(one_round, cluster) > 1
     assert not cluster.orphans
@@ -112,7 +112,7 @@ def test_what_one_pass_may_ask_about_is_bounded_and_the_rest_follows() -> None:
 def test_silent_nodes_and_shards_lose_nothing() -> None:
     cluster = Cluster(5, 4000)
 
-    async def story() -> None:
+    async def scenario() -> None:
         cluster.silent = {0, 1, 2}
         cluster.shard_down = True
         with pytest.raises(Unavailable):
@@ -124,5 +124,5 @@ def test_silent_nodes_and_shards_lose_nothing() -> None:
         cluster.silent = set()
         await one_round(cluster)
 
-    trio.run(story)
+    trio.run(scenario)
     assert not cluster.orphans

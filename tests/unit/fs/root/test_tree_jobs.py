@@ -1,4 +1,4 @@
-"""What the cluster takes over as a client of its own, and what it cannot."""
+"""Validation of clone and restore jobs."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from cfs.fs.root.jobs.jobs import JobKind
 from cfs.fs.root.jobs.trees import TreeJobs, TreeSpec
 
 
-@pytest.mark.parametrize(("source", "parent", "said"), [
+@pytest.mark.parametrize(("source", "parent", "message"), [
     (TRASH, 1, "cfs undelete"),
-    (7, PAST + 5, "snapshots do not change"),
+    (7, PAST + 5, "snapshots are read-only"),
 ])  # fmt: skip
-def test_what_cannot_be_copied_is_refused_before_a_job_begins(
-    source: int, parent: int, said: str
+def test_an_invalid_source_or_target_is_refused_before_the_job_starts(
+    source: int, parent: int, message: str
 ) -> None:
     kinds: list[JobKind] = []
     jobs: Any = SimpleNamespace(register=kinds.append)
@@ -29,5 +29,5 @@ def test_what_cannot_be_copied_is_refused_before_a_job_begins(
         source=source, parent=parent, name=b"x", path="/x", restore=False, remove=False, caller=None
     )
     for kind in kinds:
-        with pytest.raises(Refused, match=said):
+        with pytest.raises(Refused, match=message):
             kind.check(msgspec.to_builtins(spec, builtin_types=(bytes,)))

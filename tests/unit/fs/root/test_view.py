@@ -1,4 +1,4 @@
-"""The view: never older, refreshed when a newer epoch is heard of, kept on disk."""
+"""The cluster view never goes back, refreshes on a newer epoch and is stored on disk."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def _map(epoch: int, *, revoked: tuple[int, ...] = ()) -> ClusterMap:
 
 def _serve(calls: FakeCalls, node: int, newest: list[ClusterMap]) -> None:
     def answer(_context: Any, request: root.GetMap, _payload: Any) -> root.GetMapReply:
-        known = newest[0] if newest[0].epoch > request.have_epoch else None
-        return root.GetMapReply(map=known, root_leader=2)
+        cluster_map = newest[0] if newest[0].epoch > request.have_epoch else None
+        return root.GetMapReply(map=cluster_map, root_leader=2)
 
     calls.handlers[node] = {"root.map": answer}
 
@@ -57,7 +57,7 @@ def test_offers_only_go_forward() -> None:
     assert view.meta_nodes() == [2, 1, 3]
 
 
-def test_refresh_asks_until_one_answers() -> None:
+def test_refresh_tries_nodes_until_one_responds() -> None:
     async def main() -> None:
         view, calls, newest = ClusterView(_map(1)), FakeCalls(), [_map(4)]
         with pytest.raises(Unavailable):
@@ -68,7 +68,7 @@ def test_refresh_asks_until_one_answers() -> None:
         _serve(calls, 3, newest)
         await view.refresh()
         assert view.epoch == 4
-        # Ten at once share one question.
+        # Ten concurrent calls share one request.
         calls.log.clear()
         newest[0] = _map(5)
         async with trio.open_nursery() as nursery:
@@ -80,7 +80,7 @@ def test_refresh_asks_until_one_answers() -> None:
     trio.run(main)
 
 
-def test_a_short_command_keeps_what_it_heard_of(tmp_path: Path) -> None:
+def test_a_short_command_stores_a_newer_map(tmp_path: Path) -> None:
     async def main() -> None:
         home = NodeDirectory(tmp_path)
         calls = FakeCalls()
@@ -89,7 +89,7 @@ def test_a_short_command_keeps_what_it_heard_of(tmp_path: Path) -> None:
         await view.settle()
         assert home.load_map() is None
         view.on_epoch(2)
-        await view.settle()  # nobody answers
+        await view.settle()  # no node responds
         _serve(calls, 1, [_map(2)])
         await view.settle()
         assert home.load_map() == _map(2)
@@ -106,7 +106,7 @@ def test_a_newer_epoch_is_fetched_and_kept(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(view.run)
             view.on_epoch(3)
-            await trio.sleep(0.5)  # nobody answers yet
+            await trio.sleep(0.5)  # no node responds yet
             assert view.epoch == 1
             newest[0] = _map(3)
             _serve(calls, 1, newest)
@@ -114,37 +114,37 @@ def test_a_newer_epoch_is_fetched_and_kept(tmp_path: Path) -> None:
             assert view.epoch == 3
             kept = home.load_map()
             assert kept == _map(3)
-            asked = len(calls.log)
+            call_count = len(calls.log)
             view.on_epoch(3)
             await trio.sleep(10)
-            assert len(calls.log) == asked
+            assert len(calls.log) == call_count
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_directory_rises_with_its_cluster_and_stays_the_same_node(
+def test_a_node_directory_follows_the_feature_level_and_keeps_its_identity(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    who = Membership(node_id=3, name="m3", role="meta", cluster_id=b"c", host="h", port=3)
+    membership = Membership(node_id=3, name="m3", role="meta", cluster_id=b"c", host="h", port=3)
     home, member = NodeDirectory(tmp_path), tmp_path / "identity" / "member"
     member.parent.mkdir()
-    member.write_bytes(first := b"\x01" + msgspec.msgpack.encode(who))
+    member.write_bytes(first := b"\x01" + msgspec.msgpack.encode(membership))
     for level in (1, 2, 2, 3):
         monkeypatch.setitem(levels.TABLE, level, "")
         home.save_map(msgspec.structs.replace(_map(level), level=level))
         assert (member.read_bytes() == first) == (level == 1)
         assert member.read_bytes()[0] == level
-        assert home.membership() == who
+        assert home.membership() == membership
     monkeypatch.setattr(levels, "TABLE", {1: "", 2: ""})
     with pytest.raises(Newer, match=f"the cluster of {tmp_path} is at level 3"):
         home.membership()
-    member.write_bytes(b"\x43" + member.read_bytes()[1:])  # a bit that fell over
-    assert home.membership() == who
+    member.write_bytes(b"\x43" + member.read_bytes()[1:])  # a flipped bit
+    assert home.membership() == membership
 
 
-def test_holding_an_epoch_waits_for_who_has_it_and_has_it_on_disk(tmp_path: Path) -> None:
-    """What a storage node answers a seal with: true even after a restart."""
+def test_hold_waits_for_the_epoch_and_stores_the_map_on_disk(tmp_path: Path) -> None:
+    """A storage node acknowledges a fence after `hold`, so the fence survives a restart."""
     home = NodeDirectory(tmp_path)
 
     async def main() -> None:

@@ -70,19 +70,19 @@ class Sites:
     async def apply(self, path: bytes, *, whole: bool = False) -> set[bytes]:
         """Apply the entries at and below a path, and return the paths that this settles."""
         aside = SetAside(self.b, MARK)
-        kept = next(one for one in self.right.snapshots if one.name == SNAPSHOTS.old_primary)
+        kept = next(item for item in self.right.snapshots if item.name == SNAPSHOTS.old_primary)
         common = Tree.of_snapshot(self.b, SLOT)
         done = await resolving.apply(
-            aside, [one for one in await aside.entries() if is_within(one.path, {path})],
+            aside, [item for item in await aside.entries() if is_within(item.path, {path})],
             [path] if whole else [], Installer(Tree(self.b), await aside.directory(b"work")),
             base=Tree.of_snapshot(self.b, await self.take("before", 1)), pace=pace,
             source=KeptTree(self.b, seen_in(kept.epoch, kept.scope), common, SNAPSHOTS.common),
         )  # fmt: skip
         await aside.close(done)
-        return {one.path for one in done}
+        return {item.path for item in done}
 
     def find(self, name: str) -> int:
-        return next((one.epoch for one in self.right.snapshots if one.name == name), 0)
+        return next((item.epoch for item in self.right.snapshots if item.name == name), 0)
 
     async def take(self, name: str, top: int) -> int:
         await self.b.sync()
@@ -93,14 +93,14 @@ class Sites:
         return epoch
 
 
-def with_sites(story: Callable[[Sites], Awaitable[None]], level: int = 2) -> None:
-    """Run a story on virtual time."""
+def with_sites(scenario: Callable[[Sites], Awaitable[None]], level: int = 2) -> None:
+    """Run a two-site scenario on virtual time."""
 
     async def main() -> None:
         async with open_world() as left, open_world() as right:
             for world in (left, right):
                 world.map = msgspec.structs.replace(world.map, level=level)
-            await story(Sites(left, right, await left.client("first")))
+            await scenario(Sites(left, right, await left.client("first")))
             for world in (left, right):
                 world.nursery.cancel_scope.cancel()
 
@@ -125,19 +125,19 @@ async def edit(files: Files, edits: Edits) -> None:
 
 async def contents(files: Files, top: str = "") -> Edits:
     """Return the text of every file below a directory, without the set-aside area."""
-    found: Edits = {}
+    tree: Edits = {}
     for entry in await files.list_directory(top or "/"):
         path = f"/{entry.name.decode()}"
         if entry.kind == stat.S_IFREG:
-            found[path] = (await files.read_file(top + path)).decode()
+            tree[path] = (await files.read_file(top + path)).decode()
         elif entry.kind == DIRECTORY and path != AREA.decode():
             below = await contents(files, top + path)
-            found |= {path + name: text for name, text in below.items()}
-    return found
+            tree |= {path + name: text for name, text in below.items()}
+    return tree
 
 
 async def apart(left: World, right: World) -> None:
-    """Have both worlds begin with the same tree, and `right` keep it as a snapshot."""
+    """Copy the tree of `left` to `right`, and promote `right` with a snapshot of it."""
     state = {key: value for key, value in left.shared.state.scan(b"\0", b"\xff")
              if key[0] not in b"saWw"}  # fmt: skip
     for key, _ in list(right.shared.state.scan(b"\0", b"\xff")):
@@ -155,32 +155,32 @@ async def apart(left: World, right: World) -> None:
 
 
 class People:
-    """Does something to a tree, again and again; every file that is written has other bytes."""
+    """Makes random changes to a tree; every write uses unique contents."""
 
-    def __init__(self, files: Files, name: str, chance: random.Random) -> None:
-        self.files, self.name, self.chance = files, name, chance
+    def __init__(self, files: Files, name: str, rng: random.Random) -> None:
+        self.files, self.name, self.chance = files, name, rng
         self.count = 0
         self.held: set[bytes] = set()
-        """What was replaced here with open eyes, or removed."""
+        """The file contents that this workload deliberately replaced or removed."""
 
     async def entries(self, parent: int) -> list[Listed]:
         """List a directory, without the names that only failback uses."""
-        found = [entry async for page in self.files.pages(parent) for entry in page]
-        return [entry for entry in found if not entry.name.startswith(b".cfs-")]
+        entries = [entry async for page in self.files.pages(parent) for entry in page]
+        return [entry for entry in entries if not entry.name.startswith(b".cfs-")]
 
     def bytes(self) -> bytes:
         self.count += 1
         return f"{self.name} {self.count}".encode()
 
     async def act(self) -> None:
-        """Do one thing; what cannot be done is not."""
+        """Perform one random operation, ignoring file system errors."""
         acts = (self.write, self.write, self.replace, self.move, self.link, self.remove, self.mark,
                 self.fill)  # fmt: skip
         with suppress(FsError):
             await self.chance.choice(acts)(*await self._some())
 
     async def _some(self) -> tuple[int, bytes]:
-        """Choose a name, of a file, a directory or nothing."""
+        """Choose a random directory and a name in it, which may or may not exist."""
         parent = 1
         for _ in range(self.chance.randrange(3)):
             below = [e for e in await self.entries(parent) if e.kind == DIRECTORY]
@@ -188,7 +188,7 @@ class People:
         return parent, self.chance.choice(NAMES)
 
     async def write(self, parent: int, name: bytes) -> None:
-        """Write in place."""
+        """Overwrite a file in place."""
         handle, _ = await self.files.create_file(parent, name, 0o644, os.O_RDWR)
         self.held.add(await self.files.read(handle, 0, 100))
         data = self.bytes()
@@ -196,7 +196,7 @@ class People:
         await self.files.release(handle)
 
     async def replace(self, parent: int, name: bytes) -> None:
-        """Do as editors do, and look at what goes."""
+        """Replace a file by rename, as editors do, and record the old contents."""
         new = b"new-" + self.bytes().replace(b" ", b"-")
         handle, _ = await self.files.create_file(parent, new, 0o644, os.O_RDWR)
         await self.files.write(handle, 0, self.bytes())
@@ -213,8 +213,8 @@ class People:
         await self.files.link((await self.files.lookup(parent, name)).ino, target, new)
 
     async def remove(self, parent: int, name: bytes) -> None:
-        found = await self.files.lookup(parent, name)
-        if stat.S_ISDIR(found.mode):
+        attr = await self.files.lookup(parent, name)
+        if stat.S_ISDIR(attr.mode):
             await self.files.rmdir(parent, name)
             return
         aside = b"gone-" + self.bytes().replace(b" ", b"-")
@@ -228,8 +228,8 @@ class People:
         await self.files.setxattr(ino, b"user.mark", self.bytes())
 
     async def fill(self, parent: int, name: bytes) -> None:
-        made = await self.files.mkdir(parent, name, 0o755)
-        await self.write(made.ino, self.chance.choice(NAMES))
+        directory = await self.files.mkdir(parent, name, 0o755)
+        await self.write(directory.ino, self.chance.choice(NAMES))
 
     async def _read(self, ino: int) -> bytes:
         handle = await self.files.open(ino, os.O_RDONLY)
@@ -239,44 +239,44 @@ class People:
             await self.files.release(handle)
 
     async def whole(self, parent: int = 1, path: bytes = b"") -> dict[bytes, Any]:
-        """Spell everything out: bytes, rights, attributes, which names are one file."""
-        found: dict[bytes, Any] = {}
+        """Return the whole tree's contents, modes, extended attributes and link counts."""
+        tree: dict[bytes, Any] = {}
         for entry in await self.entries(parent):
             below, attr = path + b"/" + entry.name, await self.files.getattr(entry.ino)
             marks = [await self.files.getxattr(entry.ino, n)
                      for n in await self.files.listxattr(entry.ino)]  # fmt: skip
-            about = attr.mode, marks
+            metadata = attr.mode, marks
             if entry.kind == DIRECTORY:
-                found[below] = about
-                found |= await self.whole(entry.ino, below)
+                tree[below] = metadata
+                tree |= await self.whole(entry.ino, below)
             else:
-                found[below] = *about, attr.mtime_ns, attr.nlink, await self._read(entry.ino)
-        return found
+                tree[below] = *metadata, attr.mtime_ns, attr.nlink, await self._read(entry.ino)
+        return tree
 
 
-def bytes_of(found: dict[bytes, Any]) -> set[bytes]:
-    """Give what files have, of what `whole` gave."""
-    return {about[-1] for about in found.values() if len(about) > 2}
+def bytes_of(tree: dict[bytes, Any]) -> set[bytes]:
+    """Return the set of file contents in a result of `whole`."""
+    return {metadata[-1] for metadata in tree.values() if len(metadata) > 2}
 
 
 class Interrupted:
-    """The site that merges: people work there, and now and then a call fails."""
+    """A client of the merging site that injects concurrent changes and failed calls."""
 
-    def __init__(self, people: People, chance: random.Random, busy: float, fails: float) -> None:
-        self._people, self._chance = people, chance
+    def __init__(self, people: People, rng: random.Random, busy: float, fails: float) -> None:
+        self._people, self._chance = people, rng
         self._busy, self._fails = busy, fails
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._people.files, name)
+        method = getattr(self._people.files, name)
         if name not in CHANGES:
-            return found
+            return method
 
-        async def call(*words: Any, **more: Any) -> Any:
+        async def call(*args: Any, **kwargs: Any) -> Any:
             if self._chance.random() < self._busy:
                 await self._people.act()
             if self._chance.random() < self._fails:
                 raise Unavailable("before")
-            done = await found(*words, **more)
+            done = await method(*args, **kwargs)
             if self._chance.random() < self._fails:
                 raise Unavailable("after")
             return done

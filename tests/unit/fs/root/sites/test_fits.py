@@ -1,4 +1,4 @@
-"""What a site that follows cannot have is refused by name, before anything of it comes over."""
+"""A secondary refuses an incompatible primary with a clear error before copying any data."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ GIB = 1 << 30
 
 
 def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0) -> None:
-    """Ask a site of 8 shards at level 2, with room for 10 GiB."""
+    """Check a primary against a secondary with 8 shards, feature level 2 and 10 GiB."""
     here = SimpleNamespace(name="site-b", shard_count=8)
     replica = SimpleNamespace(cluster=lambda: here, require=lambda: SimpleNamespace(level=2))
     stores = [
@@ -26,8 +26,8 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
     async def ask(_method: str, _request: Any) -> Any:
         return SimpleNamespace(nodes=stores)
 
-    there = SimpleNamespace(name="site-a", level=level, shard_count=shards)
-    link = SimpleNamespace(map=there, ask=ask)
+    primary = SimpleNamespace(name="site-a", level=level, shard_count=shards)
+    link = SimpleNamespace(map=primary, ask=ask)
     follower = Follower(
         replica=replica, room=lambda: 10 * GIB, shards=None, all_shards=None, vault=None,
         connect=None, data=None, worker=None, invite=None, standing=None,
@@ -36,19 +36,19 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
 
 
 @pytest.mark.parametrize(
-    ("there", "said"),
+    ("primary", "message"),
     [
         ({}, ""),
-        ({"shards": 4}, "site-a has 4 shards, site-b 8: make site-b anew with an invitation"),
-        ({"level": 3}, ""),  # journals are nothing that another site gets
-        ({"level": 4}, "site-a is at level 4, site-b at 2: upgrade every node of site-b"),
+        ({"shards": 4}, "site-a has 4 shards, site-b 8: recreate site-b with an invitation"),
+        ({"level": 3}, ""),  # journals are not replicated
+        ({"level": 4}, "site-a is at feature level 4, site-b at 2: upgrade every node of site-b"),
         (
             {"sealed": 11 * GIB},
-            "site-a has 11.0 GiB of data, and site-b has room for 10.0 GiB: add",
+            "site-a has 11.0 GiB of data, and site-b has space for 10.0 GiB: add",
         ),
         ({"sealed": 11 * GIB, "moment": 5}, ""),
     ],
 )
-def test_what_does_not_fit(there: dict[str, int], said: str) -> None:
-    with pytest.raises(Refused, match=said) if said else nullcontext():
-        fits(**there)
+def test_an_incompatible_primary_is_refused(primary: dict[str, int], message: str) -> None:
+    with pytest.raises(Refused, match=message) if message else nullcontext():
+        fits(**primary)

@@ -1,4 +1,4 @@
-"""Failback merges what cannot mix, sets the rest aside, and keeps the promoted site's work."""
+"""Failback merges independent changes, sets the rest aside and keeps the promoted site's work."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def files(*paths: str) -> Edits:
 
 
 def after(tree: Edits, *edits: Edits) -> Edits:
-    for one in edits:
-        tree = tree | one
+    for edit_set in edits:
+        tree = tree | edit_set
     return {path: text for path, text in tree.items() if text is not None}
 
 
@@ -89,7 +89,7 @@ MIXING: dict[str, tuple[Edits, Edits, Edits]] = {
 def test_changes_that_could_mix_are_set_aside_and_can_be_applied(case: str) -> None:
     common, at_a, at_b = MIXING[case]
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await sites.diverge(common)
         await edit(sites.b, at_b)
         await trio.sleep(60)  # the later change does not win
@@ -105,7 +105,7 @@ def test_changes_that_could_mix_are_set_aside_and_can_be_applied(case: str) -> N
         assert await sites.apply(b"", whole=True) == set(listed)
         assert await contents(sites.b) == after(common, at_a)
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_sibling_directories_merge_only_with_evidence_that_they_are_unrelated(
     at_a: Edits = {f"{top}/one/old": None, f"{top}/one/kept": "a", f"{top}/one/sub/new": "a"}
     at_b: Edits = {f"{top}/two/kept": "b", **more}
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await edit(sites.first, common)
         for name, uid in zip(("one", "two"), owners, strict=True):
             await sites.first.setattr((await sites.first.walk(f"{top}/{name}")).ino, uid=uid)
@@ -141,13 +141,13 @@ def test_sibling_directories_merge_only_with_evidence_that_they_are_unrelated(
         assert len(await sites.merge(options)) == (0 if merged else len(at_a))
         assert await contents(sites.b) == after(common, at_b, at_a if merged else {})
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 def test_renames_and_links_tie_directories_together() -> None:
     common = files("/f", "/d/old", "/data/x", "/logs/1", "/from/moved", "/to/other")
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await edit(sites.first, common)
         await sites.first.symlink((await sites.first.walk("/data")).ino, b"log", b"/mnt/cfs/logs")
         await sites.diverge()
@@ -165,7 +165,7 @@ def test_renames_and_links_tie_directories_together() -> None:
         assert (await b.walk("/to/moved")).ino == moved
         assert await sites.merge() == listed
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 @pytest.mark.parametrize("merge", [True, False])
@@ -174,20 +174,20 @@ def test_copies_keep_permissions_holes_and_links_and_equal_files_are_no_conflict
 ) -> None:
     inherited = acl.Acl(owner=7, group=5, other=0, mask=7, users=((BOB, 7),))
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         directory = await sites.first.mkdir(1, b"d", 0o750, uid=ANN)
         await sites.first.setxattr(directory.ino, acl.DEFAULT, acl.to_xattr(inherited))
         await sites.diverge()
         a, b = sites.a, sites.b
-        made = await a.write_file("/d/f", b"head")
-        handle = await a.open(made.ino, os.O_WRONLY)
+        created = await a.write_file("/d/f", b"head")
+        handle = await a.open(created.ino, os.O_WRONLY)
         await a.write(handle, 32 << 20, b"middle")
         await a.release(handle)
-        await a.removexattr(made.ino, acl.ACCESS)
-        await a.setxattr(made.ino, b"user.colour", b"blue")
-        await a.setattr(made.ino, size=64 << 20, uid=ANN, gid=BOB)
-        await a.setattr(made.ino, mode=0o4750)
-        await a.link(made.ino, directory.ino, b"again")
+        await a.removexattr(created.ino, acl.ACCESS)
+        await a.setxattr(created.ino, b"user.colour", b"blue")
+        await a.setattr(created.ino, size=64 << 20, uid=ANN, gid=BOB)
+        await a.setattr(created.ino, mode=0o4750)
+        await a.link(created.ino, directory.ino, b"again")
         await edit(a, {"/same": "equal"})
         await trio.sleep(5)
         await edit(b, {"/same": "equal"})
@@ -202,11 +202,11 @@ def test_copies_keep_permissions_holes_and_links_and_equal_files_are_no_conflict
         assert (await b.walk(f"{top}/d/again")).ino == copy.ino
         assert await b.read_file(f"{top}/d/f") == await a.read_file("/d/f")
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 def test_a_database_is_applied_together_with_its_log_and_nothing_else() -> None:
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await sites.diverge(files("/d/app.db", "/d/other"))
         await edit(sites.a, {"/d/app.db-wal": "a"})
         await edit(sites.b, {"/d/app.db": "b", "/d/app.db-shm": "b", "/d/other": "b"})
@@ -223,14 +223,14 @@ def test_a_database_is_applied_together_with_its_log_and_nothing_else() -> None:
             "/d/app.db": "common", "/d/app.db-wal": "a", "/d/other": "b"
         }  # fmt: skip
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 def test_unchanged_parts_of_a_large_tree_are_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(merging, "COPIED_ENTRIES_MAX", 3)
     common = files("/quiet/deep/f", "/d/changed", "/d/sub/f", "/r/.git/HEAD", "/r/x")
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await sites.diverge(common)
         at_a: Edits = {"/d/changed": "a", "/r/x": "a"}
         await edit(sites.a, at_a)
@@ -243,25 +243,25 @@ def test_unchanged_parts_of_a_large_tree_are_not_copied(monkeypatch: pytest.Monk
         await sites.apply(b"/r/x")
         assert await contents(sites.b) == after(common, at_a)
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 class Meddling:
-    """A client that runs `act` before its `at`-th change of anything."""
+    """A client that runs `act` before its `at`-th modifying call."""
 
     def __init__(self, real: Files, at: int, act: Any) -> None:
         self._real, self.left, self._act = real, at, act
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._real, name)
+        method = getattr(self._real, name)
         if name not in CHANGES:
-            return found
+            return method
 
-        async def call(*words: Any, **more: Any) -> Any:
+        async def call(*args: Any, **more: Any) -> Any:
             self.left -= 1
             if not self.left:
                 await self._act()
-            return await found(*words, **more)
+            return await method(*args, **more)
 
         return call
 
@@ -271,13 +271,13 @@ AT_A: Edits = {"/d/one": "a", "/d/two": "a", "/d/gone/f": None, "/d/new/f": "a"}
 
 
 @pytest.mark.parametrize("event", ["crash", "/d/quiet", "/d/two", "crash and /d/quiet"])
-def test_a_directory_is_merged_whole_or_not_at_all_whenever_something_happens(event: str) -> None:
+def test_a_directory_is_merged_atomically_despite_crashes_and_concurrent_writes(event: str) -> None:
     written = event.removeprefix("crash").removeprefix(" and ")
     at_b: Edits = {written: "b"} if written else {}
     outcomes: list[bool | None] = []
     stride = full(1, 3)
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await sites.diverge(COMMON)
         await edit(sites.a, AT_A)
         seen: list[Edits] = []
@@ -304,12 +304,12 @@ def test_a_directory_is_merged_whole_or_not_at_all_whenever_something_happens(ev
 
     while None not in outcomes:
         assert len(outcomes) < 500
-        with_sites(story)
+        with_sites(scenario)
     assert set(outcomes) == ({None, False, True} if written else {None, False})
 
 
 def test_a_change_that_the_file_system_refuses_sets_its_directory_aside() -> None:
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await sites.diverge(COMMON)
         await edit(sites.a, {**AT_A, "/other/f": "a"})
         b, directory = sites.b, (await sites.b.walk("/d")).ino
@@ -326,13 +326,13 @@ def test_a_change_that_the_file_system_refuses_sets_its_directory_aside() -> Non
         assert "immutable" in listed[b"/d/one"].reason
         assert await contents(b) == after(COMMON, {"/other/f": "a"})
 
-    with_sites(story)
+    with_sites(scenario)
 
 
 def test_protected_files_are_not_replaced_and_merged_files_stay_protected() -> None:
     common = files("/fixed/sub/f", "/log/f", "/late/f")
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await edit(sites.first, common)
         await protect(sites.first, "/fixed/sub/f", immutable=True)
         await protect(sites.first, "/log", append_only=True)
@@ -351,7 +351,7 @@ def test_protected_files_are_not_replaced_and_merged_files_stay_protected() -> N
     async def protect(client: Files, path: str, **flags: Any) -> None:
         await client.retention.set_flags((await client.walk(path)).ino, **flags)
 
-    with_sites(story, level=PROTECTION_LEVEL)
+    with_sites(scenario, level=PROTECTION_LEVEL)
 
 
 @pytest.mark.parametrize("merge", [True, False])
@@ -366,7 +366,7 @@ def test_the_state_of_s3_gateways_comes_with_its_directory(
         annex = await client.annexes.make((await client.make_directories(path)).ino)
         await client.create(annex.ino, b"version", stat.S_IFREG | 0o600)
 
-    async def story(sites: Sites) -> None:
+    async def scenario(sites: Sites) -> None:
         await edit(sites.first, files("/bucket/old/f"))
         await add_version(sites.first, "/bucket/old")
         await sites.diverge()
@@ -390,21 +390,21 @@ def test_the_state_of_s3_gateways_comes_with_its_directory(
         notes = json.loads(await b.getxattr(attr.ino, NOTES))
         assert (identity(notes["ino"]), notes["version"]) == (identity(attr.ino), attr.data_version)
 
-    with_sites(story, level=ANNEX_LEVEL)
+    with_sites(scenario, level=ANNEX_LEVEL)
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_both_did_no_bytes_are_lost(seed: int) -> None:
-    chance = random.Random(seed)
+def test_random_changes_at_both_sites_lose_no_data(seed: int) -> None:
+    rng = random.Random(seed)
     at_a, at_b, busy = ((12, 0, 0.0), (0, 12, 0.0), (12, 12, 0.0), (12, 12, 0.05))[seed % 4]
-    fails = chance.choice((0.0, 0.01))
+    fails = rng.choice((0.0, 0.01))
 
-    async def story(sites: Sites) -> None:
-        first = People(sites.first, "first", chance)
+    async def scenario(sites: Sites) -> None:
+        first = People(sites.first, "first", rng)
         for _ in range(25):
             await first.act()
         await sites.diverge()
-        a, b = People(sites.a, "a", chance), People(sites.b, "b", chance)
+        a, b = People(sites.a, "a", rng), People(sites.b, "b", rng)
         then = await b.whole()
         for people, count in ((a, at_a), (b, at_b)):
             for _ in range(count):
@@ -412,7 +412,7 @@ def test_whatever_both_did_no_bytes_are_lost(seed: int) -> None:
                 await people.act()
             await people.files.sync()
         there, before = await a.whole(), await b.whole()
-        here = Interrupted(b, chance, busy, fails)
+        here = Interrupted(b, rng, busy, fails)
         for _ in range(300):
             with suppress(Unavailable):
                 conflicts = await sites.merge(here=here)
@@ -438,4 +438,4 @@ def test_whatever_both_did_no_bytes_are_lost(seed: int) -> None:
             assert await sites.merge() == conflicts
             assert await b.whole() == merged
 
-    with_sites(story)
+    with_sites(scenario)

@@ -1,8 +1,8 @@
-"""Changes of roles that are interrupted anywhere: typed again they end, and nothing is lost.
+"""A failover that is interrupted at any step completes when rerun, and loses no data.
 
-Two sites in memory with the product's own record, source, follower and takeover. A site's data is a
-list of what was written; its shards are one, which takes changes or not. The nth step fails, before
-or after it took effect, for every n there is.
+Two in-memory sites use the real site record, source, follower and failover code. A site's data is a
+list of writes, and it has one shard, which is writable or not. For every n, the nth step fails,
+either before or after it takes effect.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from cfs.fs.root.sites.takeover import Takeover
 
 
 class Faults:
-    """Fails one step."""
+    """Injects a failure into one chosen step."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -45,14 +45,14 @@ class Faults:
         await trio.lowlevel.checkpoint()
         if self.count == self.at and not self.after:
             raise Unavailable("not done")
-        found = act()
+        result = act()
         if self.count == self.at and self.after:
             raise Unavailable("done, and the answer is lost")
-        return found
+        return result
 
 
 class StartedJobs:
-    """Starts a job if its kind lets it; nobody runs it."""
+    """A fake job runner that validates and records jobs without running them."""
 
     kind: Any
 
@@ -70,7 +70,7 @@ class StartedJobs:
 
 
 class Site:
-    """A site; also its root group's replica, its shards and its snapshots, as far as needed."""
+    """A fake site, which also stands in for its root replica, shards and snapshots."""
 
     def __init__(self, name: str, faults: Faults) -> None:
         self.name, self.faults = name, faults
@@ -102,7 +102,7 @@ class Site:
         self.standing = standing
 
     def write(self, text: str) -> None:
-        """Take a change, if this site's shards do."""
+        """Record a write if this site's shard is writable."""
         if self.writes:
             self.data.append(text)
 
@@ -166,22 +166,22 @@ class Site:
         answer = await handlers[method](context, request, None)
         return await self.faults.step(lambda: answer)
 
-    async def look(self) -> None:
-        """Do one pass of a site that follows, and what one that writes does about the other."""
+    async def poll(self) -> None:
+        """Run one replication pass on a secondary, or one split-brain check on a primary."""
         with suppress(CfsError):
             async with self.connect() as link:
-                known = self.standing.known
-                if known is not None and known.role == SiteRole.WRITES:
+                record = self.standing.known
+                if record is not None and record.role == SiteRole.WRITES:
                     await self.standing.open()
-                    self.source._sure = True
+                    self.source._shards_open = True
                     with trio.move_on_after(1):
-                        await self.source._compare(link, known)
+                        await self.source._compare(link, record)
                 else:
                     await self.follower.pass_over(link, await link.ask("site.state", None))
 
 
 class Copier(Follower):
-    """A follower to which data comes as a whole."""
+    """A follower that copies the primary's entire data list in one step."""
 
     def __init__(self, site: Site, standing: Standing) -> None:
         worker = SimpleNamespace(state="", progress="", last_error="")
@@ -195,7 +195,7 @@ class Copier(Follower):
     async def _nothing(self, *_: Any) -> None:
         await trio.lowlevel.checkpoint()
 
-    _garbage_rests = _fits = _keys = _mirror = _nothing  # type: ignore[assignment]
+    _wait_for_collector = _fits = _keys = _mirror = _nothing  # type: ignore[assignment]
 
     async def _stage_all(self, _link: Any, taken: Any, _since: int) -> Any:
         self._staged[taken.number] = await self._site.faults.step(
@@ -204,41 +204,41 @@ class Copier(Follower):
         return SimpleNamespace(records=0, carried=0)
 
     async def finish(self) -> SiteRecord:
-        known = self._known()
-        if known.showing:
-            self._site.data = list(self._staged[known.showing])
+        record = self._require_secondary()
+        if record.showing:
+            self._site.data = list(self._staged[record.showing])
             shown = SiteRecord(
-                role=known.role, peer=known.peer, term=known.term, moment=known.showing,
-                moment_ms=known.moment_ms, handed=known.handed,
+                role=record.role, peer=record.peer, term=record.term, moment=record.showing,
+                moment_ms=record.moment_ms, handed=record.handed,
             )  # fmt: skip
-            return await self._standing.change(known, shown)
-        return known
+            return await self._site_state.change(record, shown)
+        return record
 
 
 async def pair(faults: Faults) -> tuple[Site, Site]:
-    """Make two sites, of which b follows a and has what a has."""
+    """Create primary a and secondary b, with one write at a not yet replicated."""
     a, b = Site("a", faults), Site("b", faults)
     a.other, b.other = b, a
     records.put_secret(b.state, SECRET_FOLLOWS, b"a")
     await b.standing.change(None, SiteRecord(role=SiteRole.FOLLOWS, peer="a"))
     for _ in range(2):
         a.write("before")
-        await b.look()
+        await b.poll()
     a.write("late")
     return a, b
 
 
-async def settle(writer: Site, other: Site) -> None:
-    """See that one writes and the other one comes to have the same."""
+async def settle(primary: Site, other: Site) -> None:
+    """Assert that `primary` is the primary and that the other site catches up with it."""
     for _ in range(4):
-        await other.look()
-        await writer.look()
-    roles = [site.standing.known.role for site in (writer, other)]  # type: ignore[union-attr]
+        await other.poll()
+        await primary.poll()
+    roles = [site.standing.known.role for site in (primary, other)]  # type: ignore[union-attr]
     assert roles == [SiteRole.WRITES, SiteRole.FOLLOWS]
-    assert (writer.writes, other.writes) == (True, False)
-    writer.write("after")
-    await other.look()
-    assert writer.data == other.data
+    assert (primary.writes, other.writes) == (True, False)
+    primary.write("after")
+    await other.poll()
+    assert primary.data == other.data
 
 
 async def take_over(site: Site, *, accept_loss: bool = False) -> None:
@@ -246,7 +246,7 @@ async def take_over(site: Site, *, accept_loss: bool = False) -> None:
     await site.takeover.table[admin.SiteFailover](request, "")
 
 
-async def type_failover(site: Site, *, accept_loss: bool = False) -> None:
+async def retry_failover(site: Site, *, accept_loss: bool = False) -> None:
     for _ in range(5):
         with suppress(CfsError):
             await take_over(site, accept_loss=accept_loss)
@@ -258,7 +258,7 @@ async def type_failover(site: Site, *, accept_loss: bool = False) -> None:
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("ends", ["b", "a"])
 @pytest.mark.parametrize("meanwhile", [False, True])
-def test_interrupted_anywhere_it_is_finished_or_undone(
+def test_an_interrupted_failover_can_be_finished_or_undone(
     after: bool,  # noqa: FBT001
     ends: str,
     meanwhile: bool,  # noqa: FBT001
@@ -271,14 +271,14 @@ def test_interrupted_anywhere_it_is_finished_or_undone(
             await take_over(b)
         faults.at = 0
         if meanwhile:
-            await a.look()
-            await b.look()
+            await a.poll()
+            await b.poll()
         a.write("perhaps")
         written = set(a.data) | set(b.data)
-        writer = b if ends == "b" else a
-        await type_failover(writer)
-        assert set(writer.data) >= written
-        await settle(writer, writer.other)
+        primary = b if ends == "b" else a
+        await retry_failover(primary)
+        assert set(primary.data) >= written
+        await settle(primary, primary.other)
         return faults.count >= at
 
     async def main() -> None:
@@ -290,7 +290,7 @@ def test_interrupted_anywhere_it_is_finished_or_undone(
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_what_was_handed_over_and_never_came_is_set_aside() -> None:
+def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
     async def main() -> None:
         faults = Faults()
         a, b = await pair(faults)
@@ -315,9 +315,9 @@ def test_what_was_handed_over_and_never_came_is_set_aside() -> None:
             raise Unavailable("the link is down")
 
         a.ask = b.ask = unreachable  # type: ignore[method-assign]
-        await type_failover(b, accept_loss=True)
+        await retry_failover(b, accept_loss=True)
         a.ask, b.ask = a_ask, b_ask  # type: ignore[method-assign]
-        await a.look()
+        await a.poll()
         assert a.standing.known.role == SiteRole.ASIDE  # type: ignore[union-attr]
         assert a.data[-1] == "only at a"
         with pytest.raises(Refused, match="cfs failback"):
@@ -326,54 +326,56 @@ def test_what_was_handed_over_and_never_came_is_set_aside() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-async def typed(asked: Site, command: str, /, **arguments: Any) -> str:
-    """Type a command; give what it says when it is refused, or who writes by now."""
-    table = {**asked.takeover.table, **asked.failback.table}
+async def run_command(target: Site, command: str, /, **arguments: Any) -> str:
+    """Run a site command; return its error message, its status line or the primary's name."""
+    table = {**target.takeover.table, **target.failback.table}
     request = admin.BY_NAME[f"site_{command}"].request
     try:
-        found: Any = await table[request](request(**arguments), "")
+        result: Any = await table[request](request(**arguments), "")
     except Refused as error:
         return str(error)
-    return found.said if command == "status" else str(getattr(found, "name", found))
+    return result.said if command == "status" else str(getattr(result, "name", result))
 
 
-def test_where_there_is_nothing_to_do_commands_say_so_and_leave_nothing() -> None:
+def test_inapplicable_commands_explain_why_and_change_nothing() -> None:
     async def main() -> None:
         alone = Site("alone", Faults())
-        assert "alone has no other site" in await typed(alone, "failover", site="alone")
-        assert "alone has no other site" in await typed(alone, "failover", site="b")
-        assert "alone has no other site" in await typed(alone, "failback")
-        assert "it is the only one" in await typed(alone, "forget", site="b")
-        assert await typed(alone, "status") == ""
+        assert "alone has no other site" in await run_command(alone, "failover", site="alone")
+        assert "alone has no other site" in await run_command(alone, "failover", site="b")
+        assert "alone has no other site" in await run_command(alone, "failback")
+        assert "it is the only one" in await run_command(alone, "forget", site="b")
+        assert await run_command(alone, "status") == ""
 
         a, b = await pair(Faults())
-        for site in (a, b):  # who writes already
-            assert await typed(site, "failover", site="a") == "a"
-            assert "a writes, as at first, and b follows" in await typed(site, "failback")
-            assert "a and b are the two" in (await typed(site, "failover", site="c")).replace(
-                "b and a", "a and b"
+        for site in (a, b):  # a is already the primary
+            assert await run_command(site, "failover", site="a") == "a"
+            assert "a is the original primary and b is its secondary" in await run_command(
+                site, "failback"
             )
-        assert "a writes, not b" in await typed(b, "forget", site="a")
+            assert "the sites are a and b" in (
+                await run_command(site, "failover", site="c")
+            ).replace("b and a", "a and b")
+        assert "a is the primary, not b" in await run_command(b, "forget", site="a")
         assert not any(site.jobs.started for site in (alone, a, b))
         assert (a.writes, b.writes) == (True, False)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_either_site_can_be_asked() -> None:
+def test_failover_and_failback_work_from_either_site() -> None:
     async def main() -> None:
         a, b = await pair(Faults())
-        for asked, writer in ((a, b), (b, a), (a, b)):
-            assert await typed(asked, "failover", site=writer.name) == writer.name
-            await settle(writer, writer.other)
+        for target, primary in ((a, b), (b, a), (a, b)):
+            assert await run_command(target, "failover", site=primary.name) == primary.name
+            await settle(primary, primary.other)
         for site in (a, b):
-            assert await typed(site, "failback") == "JobId(id=1)"
+            assert await run_command(site, "failback") == "JobId(id=1)"
         assert (a.jobs.started, b.jobs.started) == ([{"ask": True}], [{}])
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_site_out_of_reach_is_named_with_what_to_type_there() -> None:
+def test_errors_name_the_unreachable_site_and_the_command_to_run_there() -> None:
     async def main() -> None:
         a, b = await pair(Faults())
 
@@ -381,20 +383,20 @@ def test_a_site_out_of_reach_is_named_with_what_to_type_there() -> None:
             raise Unavailable("the link is down")
 
         a.ask = b.ask = unreachable  # type: ignore[method-assign]
-        said = await typed(a, "failover", site="b")
-        assert said == "b cannot be asked from here (the link is down): run cfs failover b there"
-        said = await typed(b, "failover", site="b")
-        assert "a did not hand over (the link is down)" in said
-        assert "--accept-loss" in said
+        message = await run_command(a, "failover", site="b")
+        assert message == "b is unreachable (the link is down): run cfs failover b there"
+        message = await run_command(b, "failover", site="b")
+        assert "a did not hand over (the link is down)" in message
+        assert "--accept-loss" in message
         assert (a.writes, b.writes) == (True, False)
-        await type_failover(b, accept_loss=True)
-        assert "a cannot be asked from here (the link is down)" in await typed(b, "failback")
+        await retry_failover(b, accept_loss=True)
+        assert "a is unreachable (the link is down)" in await run_command(b, "failback")
         assert not b.jobs.started
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_moment_that_is_half_shown_is_whole_before_a_site_writes() -> None:
+def test_a_half_published_recovery_point_is_completed_before_promotion() -> None:
     async def main() -> None:
         _, b = await pair(Faults())
 
@@ -402,24 +404,24 @@ def test_a_moment_that_is_half_shown_is_whole_before_a_site_writes() -> None:
             raise Unavailable("the link is down")
 
         b.ask = unreachable  # type: ignore[method-assign]
-        known = b.standing.known
-        assert known is not None
+        record = b.standing.known
+        assert record is not None
         b.follower._staged[9] = ["all of it"]
-        await b.standing.change(known, msgspec.structs.replace(known, showing=9))
-        await type_failover(b, accept_loss=True)
+        await b.standing.change(record, msgspec.structs.replace(record, showing=9))
+        await retry_failover(b, accept_loss=True)
         assert b.data == ["all of it"]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_a_takeover_counts_more_than_one_that_was_undone_before() -> None:
+def test_a_failover_gets_a_higher_term_than_an_earlier_undone_one() -> None:
     async def main() -> None:
         a, b = await pair(Faults())
         await a.source.handlers["site.yield"](_by(b), Yield(term=2), b"")  # type: ignore[misc]
-        await type_failover(a)
+        await retry_failover(a)
         await settle(a, b)
         a.ask = b.ask = _down  # type: ignore[method-assign]
-        await type_failover(b, accept_loss=True)
+        await retry_failover(b, accept_loss=True)
         assert b.standing.known.term > a.standing.known.term  # type: ignore[union-attr]
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -12,8 +12,8 @@ from cfs.fs.root.sites.settings import Baseline, Records, list_records, merge_ac
 
 
 def access(keys: str, *buckets: Bucket) -> Access:
-    made = (Key(access=name, secret=name, user="root", uid=0, gid=0) for name in keys.split())
-    return Access(keys=tuple(made), buckets=buckets)
+    entries = (Key(access=name, secret=name, user="root", uid=0, gid=0) for name in keys.split())
+    return Access(keys=tuple(entries), buckets=buckets)
 
 
 @pytest.mark.parametrize("merge", [True, False])

@@ -1,4 +1,4 @@
-"""What a pass brings is not brought again, and nothing is shown that is not whole."""
+"""Replication does not transfer staged records again, and never publishes incomplete data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ Answers = dict[tuple[int, int], Any]
 
 
 class Pages:
-    """In the place of `Chunks`: the data of some pages is gone at the other site."""
+    """A fake `Chunks` for which the data of some pages no longer exists at the primary."""
 
     gone: frozenset[bytes] = frozenset()
 
@@ -42,14 +42,14 @@ class Pages:
 
 
 class Site:
-    """A site that follows: of its shards there is what was staged."""
+    """A fake secondary site whose shards only record the staged records."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "Chunks", Pages)
         self.staged: dict[int, dict[bytes, bytes]] = {}
-        self.asked: list[tuple[int, int]] = []
+        self.requests: list[tuple[int, int]] = []
         self.breaks = 0
-        """So many answers are lost."""
+        """The number of upcoming replies that are lost."""
         self.state = MemoryStore()
         self.paused_at: tuple[str, ...] = ()
         self.follower = Follower(
@@ -75,14 +75,14 @@ class Site:
         return Shown(left=False)
 
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
-        """Bring a moment; of each shard the other site gives a piece, or an error."""
+        """Stage a recovery point; the primary returns one piece or one error for each shard."""
 
         async def export(group: int, _mark: int, since: int) -> Any:
             await trio.lowlevel.checkpoint()
-            self.asked.append((group, since))
+            self.requests.append((group, since))
             left = [pieces[group - 1]]
 
-            async def give() -> bytes | None:
+            async def next_piece() -> bytes | None:
                 await trio.lowlevel.checkpoint()
                 if self.breaks:
                     self.breaks -= 1
@@ -92,14 +92,14 @@ class Site:
                     raise piece
                 return None if piece is None else piece_of(list(piece.items()))
 
-            return SimpleNamespace(whole=since == 0, next=give)
+            return SimpleNamespace(whole=since == 0, next=next_piece)
 
         link: Any = SimpleNamespace(export=export, fragments=None)
-        known: Any = SimpleNamespace(term=1, moment=moment)
-        await self.follower._stage_all(link, SimpleNamespace(number=number), known)  # type: ignore[arg-type]
+        record: Any = SimpleNamespace(term=1, moment=moment)
+        await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
 
 
-def test_a_shard_that_was_through_brings_only_what_changed_since(
+def test_a_fully_staged_shard_fetches_only_later_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
@@ -109,16 +109,16 @@ def test_a_shard_that_was_through_brings_only_what_changed_since(
             await site.bring(5, [{b"i1": THERE + b"old", b"i2": THERE + b"two"}, lost])
         site.breaks = 3  # the link is down for a while
         await site.bring(6, [{b"i1": THERE + b"new", b"i2": GONE}, {b"i3": THERE + b"three"}])
-        assert site.asked == [(1, 1), (2, 1), (1, 5), (2, 1)]
+        assert site.requests == [(1, 1), (2, 1), (1, 5), (2, 1)]
         assert site.staged == {1: {b"i1": b"new", b"i2": b""}, 2: {b"i3": b"three"}}
-        await site.bring(7, [{}, {}], moment=6)  # which is shown by now
-        assert site.asked[-2:] == [(1, 6), (2, 6)]
+        await site.bring(7, [{}, {}], moment=6)  # recovery point 6 is published by now
+        assert site.requests[-2:] == [(1, 6), (2, 6)]
         assert site.staged == {1: {}, 2: {}}
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_data_that_was_collected_meanwhile_comes_with_the_next_moment(
+def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
@@ -131,12 +131,12 @@ def test_data_that_was_collected_meanwhile_comes_with_the_next_moment(
         assert site.staged[1] == {b"e1": b"new"}
 
         await site.bring(7, [{b"e1": THERE + b"old"}, {}], moment=6)
-        with pytest.raises(Corrupt, match="a node died"):  # and what is lacking stays so
+        with pytest.raises(Corrupt, match="a node died"):  # the page stays missing
             await site.bring(8, [Corrupt("a node died"), {}], moment=6)
-        with pytest.raises(Corrupt, match="cannot be read at the other site"):  # nobody changed it
+        with pytest.raises(Corrupt, match="cannot be read at the other site"):  # page unchanged
             await site.bring(8, [{}, {}], moment=6)
         assert 0 not in site.follower._staged
-        assert site.follower._unreadable[0] == {b"e1"}  # the next pass brings the rest of it
+        assert site.follower._unreadable[0] == {b"e1"}  # the next pass copies its readable part
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
