@@ -82,10 +82,10 @@ def in_group(caller: Caller, gid: int) -> bool:
     return gid == caller.gid or gid in caller.groups
 
 
-def check(there: Subject, caller: Caller | None, want: int) -> None:
+def check(inode: Subject, caller: Caller | None, want: int) -> None:
     """Raise EACCES unless the caller has all the permissions in `want`."""
-    if caller is not None and not permits(there, caller, want):
-        raise FsError(errno.EACCES, f"user {caller.uid} may not: mode {there.mode & 0o7777:o}")
+    if caller is not None and not permits(inode, caller, want):
+        raise FsError(errno.EACCES, f"user {caller.uid} may not: mode {inode.mode & 0o7777:o}")
 
 
 def may_enter(directory: Subject, caller: Caller | None) -> None:

@@ -88,9 +88,9 @@ def attributes(inode: Inode | Attr, op: SetAttr, now: int, *, resized: bool) -> 
     }
 
 
-def xattrs(there: Inode | Attr, now: int) -> dict[str, Any]:
+def xattrs(inode: Inode | Attr, now: int) -> dict[str, Any]:
     """Return the inode fields that change when its extended attributes change."""
-    return {"ctime_ns": now, "version": there.version + 1}
+    return {"ctime_ns": now, "version": inode.version + 1}
 
 
 def _keeps_mode(op: SetAttr) -> bool:

@@ -1,4 +1,4 @@
-"""Runs the Raft stories beside it: each line of a `.txt` is a step or an expectation.
+"""Runs the Raft scenarios in this directory; each `.txt` line is a step or expectation.
 
 Steps
 
@@ -8,28 +8,28 @@ Steps
     wait 500                        let so many milliseconds pass
     cut 3 | heal                    separate nodes from the others; join everyone again
     tear 3 [losing 2]               crashed: its log's tail is torn; it lost so many durable saves
-    hang 1 | unhang 1               its disk stands still, and goes on
+    hang 1 | unhang 1               stall or resume its disk
     crash 3 | restart 3             lose what is not saved; come back with what is
     replace 3                       remove its replica, and make a new one there
     propose 1 "text" [5 times]      give a command to a node
     read 1                          ask a node for a linearizable read
     transfer 1 to 2                 ask a leader to hand over
     change 1 voters 1 2 learners 3  ask a leader for another membership
-    persist 1                       make its state durable and let its log go
+    persist 1                       make its state durable and compact its log
     remember term | remember commit the highest of all nodes that are up
 
 Expectations (after `expect`)
 
-    leader 1 | no leader            who leads the highest term; nobody leads at all
-    role 3 candidate                what a node says it is
+    leader 1 | no leader            the leader of the highest term, or none
+    role 3 candidate                the role that a node reports
     term unchanged | term risen     against what was remembered
     commit unchanged | commit risen likewise
     same state 1 2 3                these applied the same, up to the same index
     doubtful 1 3 | sure 2           whose logs lost a tail and have not caught up since
-    waits for 1 | waits for         whom the candidates cannot do without, for lost tails
+    waits for 1 | waits for         the voters that candidates still need after lost tails
     behind 3                        node 3 applied less than the leader
-    read ready | failed | waiting   what became of the last read
-    proposal taken | dropped        what became of the last proposal
+    read ready | failed | waiting   the outcome of the last read
+    proposal taken | dropped        the outcome of the last proposal
     committed | lost                whether the last proposal taken was applied as it was
     snapshots 1                     how many were installed so far
     voters of 1: 1 2 | learners of 1: 3 | outgoing of 1:
@@ -51,7 +51,7 @@ _STEPS_MAX = 200
 
 
 class Story:
-    """A cluster without chance, told what to do line by line."""
+    """A deterministic Raft cluster driven line by line by a scenario."""
 
     def __init__(self) -> None:
         self.settings = SETTINGS
@@ -59,7 +59,7 @@ class Story:
         self.token = self.read_token = 0
         self.remembered: dict[str, int] = {}
 
-    def tell(self, line: str) -> None:
+    def run_line(self, line: str) -> None:
         words = shlex.split(line)
         if words[0] == "expect":
             assert self.holds(words[1:]), line
@@ -192,9 +192,9 @@ class Story:
 def test_story(path: Path) -> None:
     story = Story()
     for number, line in enumerate(path.read_text().splitlines(), 1):
-        told = line.partition("#")[0].strip()
-        if told:
+        statement = line.partition("#")[0].strip()
+        if statement:
             try:
-                story.tell(told)
+                story.run_line(statement)
             except AssertionError as error:
                 raise AssertionError(f"{path.name}:{number}: {line}: {error}") from error

@@ -1,4 +1,4 @@
-"""The tree of errors, on the wire and back."""
+"""Errors keep their class and details when they are sent over the wire."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KINDS = [kind for kind in vars(errors).values() if isinstance(kind, type)]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if issubclass(kind, CfsError)])
-def test_what_a_peer_raised_is_raised_here(kind: type[CfsError]) -> None:
+def test_errors_round_trip_over_the_wire(kind: type[CfsError]) -> None:
     raised = FsError(2, "gone", at=7) if kind is FsError else kind("gone", at=7)
     wire = msgspec.msgpack.decode(msgspec.msgpack.encode(raised.to_wire()))
     arrived = from_wire(wire)
@@ -20,7 +20,7 @@ def test_what_a_peer_raised_is_raised_here(kind: type[CfsError]) -> None:
     assert arrived.detail == raised.detail
 
 
-def test_a_lock_that_somebody_holds_is_told_from_none() -> None:
-    """The release before wrote both as `Locked`."""
+def test_locked_and_plan_again_are_distinguished() -> None:
+    """The previous release sent both `Locked` and `PlanAgain` as `Locked`."""
     assert type(from_wire([7, 11, "", {"txid": b"t", "coordinator": 3}])) is Locked
     assert type(from_wire([7, 11, "", {"txid": b"", "coordinator": -1}])) is PlanAgain

@@ -1,4 +1,4 @@
-"""How inode numbers are laid out: clients, programs and backups count on it."""
+"""The bit layout of inode numbers, on which clients, programs and backups depend."""
 
 from cfs.core.ids import SERIAL_MAX, ShardId, SiteId, make_ino, serial_of, shard_of
 

@@ -1,4 +1,4 @@
-"""Levels: what came later costs nothing before it is used, and is named where it is not known."""
+"""Feature levels: unused new fields are not stored, and unsupported ones are refused."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ Many = msgspec.defstruct(
     frozen=True,
     array_like=True,
 )
-"""With its later fields it is longer than an array whose first byte says how long it is."""
+"""A struct whose added fields take it past the 15 elements of a msgpack fixarray."""
 
 
 class OnlyLater(msgspec.Struct, frozen=True, array_like=True):
@@ -59,7 +59,7 @@ class Paint(msgspec.Struct, frozen=True, array_like=True, tag="paint"):
     color: int
 
 
-def test_a_field_that_says_nothing_is_not_stored() -> None:
+def test_an_added_field_at_its_default_is_not_stored() -> None:
     old = OldRecord(b"a", (OldPart(1), OldPart(2)))
     new = Record(b"a", (Part(1), Part(2)))
     assert levels.pack(new) == levels.packer(Record)(new) == msgspec.msgpack.encode(old)
@@ -77,7 +77,7 @@ def test_a_field_that_says_nothing_is_not_stored() -> None:
         (OnlyLater(7), 1),
     ],
 )
-def test_what_is_stored_ends_with_the_last_field_that_says_something(
+def test_a_stored_record_ends_with_its_last_non_default_field(
     record: msgspec.Struct, fields: int
 ) -> None:
     stored = levels.pack(record)
@@ -85,14 +85,14 @@ def test_what_is_stored_ends_with_the_last_field_that_says_something(
     assert levels.plain(record) == msgspec.msgpack.decode(stored)
 
 
-def test_only_this_module_makes_plain_values_of_records_that_are_stored() -> None:
-    """Others would keep later fields that say nothing: replicas of two releases would part.
+def test_only_the_levels_module_converts_stored_records_to_builtins() -> None:
+    """`to_builtins` keeps added default fields, so replicas of two releases would diverge.
 
-    Administrators' commands only travel.
+    Administrative commands are exempt because they are never stored.
     """
     core = Path(levels.__file__).parent
-    found = [p for p in core.rglob("*.py") if "to_builtins" in p.read_text()]
-    assert found == [core / "api/admin.py"]
+    users = [p for p in core.rglob("*.py") if "to_builtins" in p.read_text()]
+    assert users == [core / "api/admin.py"]
 
 
 @pytest.fixture
@@ -113,7 +113,9 @@ def three_levels(monkeypatch: pytest.MonkeyPatch) -> None:
         (Paint(0), 2),
     ],
 )
-def test_what_is_said_names_its_level_and_comes_back(record: msgspec.Struct, level: int) -> None:
+def test_a_record_reports_its_required_level_and_round_trips(
+    record: msgspec.Struct, level: int
+) -> None:
     assert levels.needed(record) == level
     assert msgspec.msgpack.decode(levels.pack(record), type=type(record)) == record
     levels.check(record, level)
@@ -122,7 +124,7 @@ def test_what_is_said_names_its_level_and_comes_back(record: msgspec.Struct, lev
             levels.check(record, level - 1)
 
 
-def test_a_level_beyond_this_software_is_named() -> None:
+def test_an_unsupported_level_is_named_in_the_error() -> None:
     assert levels.follow(levels.newest(), "this") == levels.newest()
     with pytest.raises(Newer, match=r"the cluster is at level 99, .* install the release"):
         levels.follow(99, "the cluster")
@@ -138,8 +140,8 @@ def test_every_command_and_field_is_of_a_known_level_and_later_ones_are_last(
         assert since == sorted(since), kind
 
 
-def test_what_is_new_names_its_level() -> None:
-    """Without it a replica of the first release would be given what it cannot read."""
+def test_new_commands_and_fields_declare_their_level() -> None:
+    """An addition without a feature level would reach old replicas that cannot read it."""
     kinds = levels.held(root_commands.AnyCommand) | levels.held(shard_commands.Command)
     first = {
         " ".join(

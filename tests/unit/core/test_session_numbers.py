@@ -1,4 +1,4 @@
-"""Session numbers: whose they are, and that nobody makes one for himself."""
+"""Session ids are bound to one member and cannot be forged."""
 
 import random
 
@@ -10,7 +10,7 @@ NUMBERS = SessionNumbers(bytes(range(32)))
 GOLDEN = 0x15F45B67C
 
 
-def test_a_number_is_of_one_member_and_never_given_before():
+def test_an_id_is_unique_and_belongs_to_one_member():
     given = [NUMBERS.make(count, "client", "laptop") for count in range(1, 500)]
     assert given == sorted(set(given))
     assert all(NUMBERS.belongs(number, "client", "laptop") for number in given)
@@ -19,18 +19,18 @@ def test_a_number_is_of_one_member_and_never_given_before():
     assert not any(SessionNumbers(bytes(32)).belongs(n, "client", "laptop") for n in given)
 
 
-def test_nobody_guesses_a_number():
-    chance = random.Random(27)
-    tried = (chance.randrange(1 << 30, NUMBER_MAX) for _ in range(5000))
+def test_random_ids_are_rejected():
+    rng = random.Random(27)
+    tried = (rng.randrange(1 << 30, NUMBER_MAX) for _ in range(5000))
     assert not any(NUMBERS.belongs(number, "client", "laptop") for number in tried)
 
 
 @pytest.mark.parametrize("number", [0, -1, 1 << 63, (1 << 64) - 1])
-def test_some_numbers_are_nobodys(number):
+def test_out_of_range_ids_are_rejected(number):
     assert not NUMBERS.belongs(number, "client", "laptop")
 
 
-def test_numbers_of_an_older_root_leader_are_taken():
+def test_ids_from_an_older_root_leader_are_accepted():
     assert NUMBERS.belongs(7, "client", "laptop")
 
 

@@ -1,4 +1,4 @@
-"""Any m of k+m may be lost, at every size; the layout is frozen."""
+"""Erasure coding survives the loss of any m of k+m fragments, and its layout is frozen."""
 
 import itertools
 import random
@@ -100,8 +100,10 @@ def test_too_few_or_misshapen_fragments_are_refused() -> None:
 
 
 @pytest.mark.parametrize("profile", [Profile(2, 1), Profile(4, 2), Profile(8, 3)])
-def test_isal_makes_what_pyeclib_makes(profile: Profile, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert isal.load() is not None, "the wheel carries it"
+def test_direct_isal_parity_matches_pyeclib(
+    profile: Profile, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert isal.load() is not None, "the pyeclib wheel bundles ISA-L"
     segments = [_segment(size) for size in [*SIZES, 70_001, 1 << 20]]
     direct = [[bytes(f) for f in erasure.encode(s, profile)] for s in segments]
     monkeypatch.setattr(isal, "load", lambda: None)

@@ -1,4 +1,4 @@
-"""Cut points are frozen, and only bytes before a cut decide it."""
+"""Chunk boundaries are frozen and depend only on the preceding bytes."""
 
 import itertools
 import random
@@ -24,7 +24,7 @@ def test_golden_cut_points() -> None:
     assert list(chunking.cut(bytes(600_000))) == [262144, 262144, 75712]
 
 
-def test_cut_points_of_a_cluster_are_its_own() -> None:
+def test_cut_points_depend_on_the_cluster_seed() -> None:
     noise = _noise(1 << 20)
     assert list(chunking.Cutter(0).cut(noise)) == GOLDEN_NOISE
     assert list(chunking.Cutter(27).cut(noise)) == GOLDEN_SEEDED
@@ -43,7 +43,7 @@ def test_lengths_cover_the_data_and_keep_the_bounds() -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 500_000), st.integers(0, 300_000))
-def test_complete_cuts_stand_whatever_follows(seed: int, size: int, more: int) -> None:
+def test_appending_data_does_not_move_complete_chunks(seed: int, size: int, more: int) -> None:
     data = _noise(size + more, seed)
     kept = chunking.complete(data[:size])
     edges = [0]

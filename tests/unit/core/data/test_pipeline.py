@@ -1,4 +1,4 @@
-"""The sealed blob: golden bytes, every flipped bit noticed, keys apart."""
+"""Encrypted chunks: golden bytes, detection of every bit flip, and key separation."""
 
 import random
 
@@ -23,21 +23,21 @@ GOLDEN_ZSTD_BLOB = (
 
 
 def test_golden_raw_blob() -> None:
-    sealed = Sealer({1: KEY}, 1).seal(b"golden")
-    assert sealed.chunk_id.hex() == GOLDEN_ID
-    assert sealed.blob.hex() == GOLDEN_BLOB
-    assert (sealed.key_version, sealed.raw) == (1, 6)
+    encrypted = Sealer({1: KEY}, 1).seal(b"golden")
+    assert encrypted.chunk_id.hex() == GOLDEN_ID
+    assert encrypted.blob.hex() == GOLDEN_BLOB
+    assert (encrypted.key_version, encrypted.raw) == (1, 6)
 
 
 def test_golden_subkeys() -> None:
     keys = digest.derive(KEY)
     assert keys.chunk_id.hex()[:16] == GOLDEN_SUBKEYS[0]
-    assert keys.sealing.hex()[:16] == GOLDEN_SUBKEYS[1]
+    assert keys.encryption.hex()[:16] == GOLDEN_SUBKEYS[1]
     assert keys.nonce.hex()[:16] == GOLDEN_SUBKEYS[2]
     assert keys.reference.hex()[:16] == GOLDEN_SUBKEYS[3]
 
 
-def test_golden_zstd_blob_opens() -> None:
+def test_golden_zstd_blob_decrypts() -> None:
     assert (
         Sealer({1: KEY}, 1).open(
             bytes.fromhex(GOLDEN_ZSTD_ID), 1, 4096, bytes.fromhex(GOLDEN_ZSTD_BLOB)
@@ -50,48 +50,48 @@ def test_golden_zstd_blob_opens() -> None:
 @given(st.binary(min_size=1, max_size=3000), st.integers(1, 80))
 def test_round_trip_and_convergence(piece: bytes, times: int) -> None:
     plain = (piece * times)[:262144]
-    sealer = Sealer({1: KEY, 4: bytes(32)}, 4)
-    sealed = sealer.seal(memoryview(plain))
-    assert sealed == Sealer({4: bytes(32)}, 4).seal(plain)
-    assert sealer.open(sealed.chunk_id, 4, sealed.raw, memoryview(sealed.blob)) == plain
-    assert len(sealed.blob) <= len(plain) + sealing.OVERHEAD_BYTES
+    cipher = Sealer({1: KEY, 4: bytes(32)}, 4)
+    encrypted = cipher.seal(memoryview(plain))
+    assert encrypted == Sealer({4: bytes(32)}, 4).seal(plain)
+    assert cipher.open(encrypted.chunk_id, 4, encrypted.raw, memoryview(encrypted.blob)) == plain
+    assert len(encrypted.blob) <= len(plain) + sealing.OVERHEAD_BYTES
 
 
 @pytest.mark.parametrize("plain", [b"x" * 500, random.Random(3).randbytes(70)])
 def test_every_flipped_bit_is_noticed(plain: bytes) -> None:
-    sealer = Sealer({1: KEY}, 1)
-    sealed = sealer.seal(plain)
-    for at in range(len(sealed.blob) * 8):
-        bad = bytearray(sealed.blob)
+    cipher = Sealer({1: KEY}, 1)
+    encrypted = cipher.seal(plain)
+    for at in range(len(encrypted.blob) * 8):
+        bad = bytearray(encrypted.blob)
         bad[at // 8] ^= 1 << at % 8
         with pytest.raises(Corrupt):
-            sealer.open(sealed.chunk_id, 1, sealed.raw, bad)
-    for cut in range(len(sealed.blob)):
+            cipher.open(encrypted.chunk_id, 1, encrypted.raw, bad)
+    for cut in range(len(encrypted.blob)):
         with pytest.raises(Corrupt):
-            sealer.open(sealed.chunk_id, 1, sealed.raw, sealed.blob[:cut])
+            cipher.open(encrypted.chunk_id, 1, encrypted.raw, encrypted.blob[:cut])
 
 
-def test_wrong_name_length_or_key_is_corrupt() -> None:
-    sealer = Sealer({1: KEY, 2: bytes(32)}, 1)
-    sealed = sealer.seal(b"some plain bytes")
-    other = sealer.seal(b"some other bytes")
+def test_wrong_chunk_id_length_or_key_is_corrupt() -> None:
+    cipher = Sealer({1: KEY, 2: bytes(32)}, 1)
+    encrypted = cipher.seal(b"some plain bytes")
+    other = cipher.seal(b"some other bytes")
     for arguments in (
-        (other.chunk_id, 1, sealed.raw, sealed.blob),
-        (sealed.chunk_id, 2, sealed.raw, sealed.blob),
-        (sealed.chunk_id, 3, sealed.raw, sealed.blob),
-        (sealed.chunk_id, 1, sealed.raw + 1, sealed.blob),
-        (sealed.chunk_id, 1, 0, sealed.blob),
-        (sealed.chunk_id, 1, 1 << 31, sealed.blob),
+        (other.chunk_id, 1, encrypted.raw, encrypted.blob),
+        (encrypted.chunk_id, 2, encrypted.raw, encrypted.blob),
+        (encrypted.chunk_id, 3, encrypted.raw, encrypted.blob),
+        (encrypted.chunk_id, 1, encrypted.raw + 1, encrypted.blob),
+        (encrypted.chunk_id, 1, 0, encrypted.blob),
+        (encrypted.chunk_id, 1, 1 << 31, encrypted.blob),
     ):
         with pytest.raises(Corrupt):
-            sealer.open(*arguments)
+            cipher.open(*arguments)
 
 
-def test_names_and_blobs_differ_between_volumes() -> None:
-    one = Sealer({1: KEY}, 1).seal(b"same")
-    two = Sealer({1: bytes(32)}, 1).seal(b"same")
-    assert one.chunk_id != two.chunk_id
-    assert one.blob != two.blob
+def test_chunk_ids_and_ciphertext_differ_between_volumes() -> None:
+    first = Sealer({1: KEY}, 1).seal(b"same")
+    second = Sealer({1: bytes(32)}, 1).seal(b"same")
+    assert first.chunk_id != second.chunk_id
+    assert first.blob != second.blob
 
 
 def test_nonce_follows_the_exact_body() -> None:

@@ -1,4 +1,4 @@
-"""Who may do what: operation, condition, expected errno, at the shard and at the rules."""
+"""Permission checks: the expected errno for each operation, mode and caller."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ class Tree(World):
         self.lnk = self.add(b"l", LNK | 0o777, self.d, target=b"t")
 
     def add(self, name: bytes, mode: int, parent: int, **more: Any) -> int:
-        made = self.op(Create(parent=parent, name=name, mode=mode, uid=10, gid=20, **more))
-        return made[0].ino
+        attrs = self.op(Create(parent=parent, name=name, mode=mode, uid=10, gid=20, **more))
+        return attrs[0].ino
 
     def attr(self, ino: int) -> Attr:
         return read.attr(self.kvs[0], ino)
 
-    def says(self, op: Any) -> int:
-        """Give the errno of an operation; 0: it is done."""
+    def errno_of(self, op: Any) -> int:
+        """Apply an operation and return its errno, or 0 on success."""
         result = self.ops(op)[0]
         check(self)
         if result.error is None:
@@ -100,17 +100,17 @@ NAMES = {
         (0o770, SUPPLEMENTARY, 0),
         (0o770, STRANGER, errno.EACCES),
         (0o777, STRANGER, 0),
-        (0o707, MEMBER, errno.EACCES),  # its class says no, whatever others may
+        (0o707, MEMBER, errno.EACCES),  # the group bits apply, not the other bits
         (0o755, MEMBER, errno.EACCES),
         (0o766, MEMBER, errno.EACCES),  # write without search
         (0o077, OWNER, errno.EACCES),
     ],
 )
-def test_names_need_write_and_search(
+def test_changing_entries_needs_write_and_search_permission(
     operation: str, mode: int, caller: Caller, number: int
 ) -> None:
     tree = Tree(mode)
-    assert tree.says(NAMES[operation](tree, caller)) == number
+    assert tree.errno_of(NAMES[operation](tree, caller)) == number
 
 
 @pytest.mark.parametrize("operation", ["unlink", "rmdir", "rename in", "rename out"])
@@ -122,33 +122,33 @@ def test_in_a_sticky_directory_only_owners_remove(
     operation: str, caller: Caller, number: int
 ) -> None:
     tree = Tree(0o1777)
-    assert tree.says(NAMES[operation](tree, caller)) == number
+    assert tree.errno_of(NAMES[operation](tree, caller)) == number
 
 
-def test_in_a_sticky_directory_of_others_ones_own_may_go() -> None:
+def test_a_user_may_remove_own_files_from_a_sticky_directory() -> None:
     tree = Tree(0o1777)
-    assert tree.says(new(tree, STRANGER)) == 0
-    assert tree.says(Unlink(parent=tree.d, name=b"n", caller=MEMBER)) == errno.EPERM
+    assert tree.errno_of(new(tree, STRANGER)) == 0
+    assert tree.errno_of(Unlink(parent=tree.d, name=b"n", caller=MEMBER)) == errno.EPERM
     over = Rename(parent=tree.d, name=b"n", new_parent=tree.d, new_name=b"f", caller=STRANGER)
-    assert tree.says(over) == errno.EPERM  # what would be replaced is another's
-    assert tree.says(Unlink(parent=tree.d, name=b"n", caller=STRANGER)) == 0
+    assert tree.errno_of(over) == errno.EPERM  # another user owns the target
+    assert tree.errno_of(Unlink(parent=tree.d, name=b"n", caller=STRANGER)) == 0
 
 
-def test_a_name_that_may_not_be_looked_up_tells_nothing() -> None:
+def test_a_directory_without_search_permission_hides_whether_a_name_exists() -> None:
     tree = Tree(0o700)
-    assert tree.says(Unlink(parent=tree.d, name=b"absent", caller=STRANGER)) == errno.EACCES
+    assert tree.errno_of(Unlink(parent=tree.d, name=b"absent", caller=STRANGER)) == errno.EACCES
     tree = Tree(0o755)
-    assert tree.says(Unlink(parent=tree.d, name=b"absent", caller=STRANGER)) == errno.ENOENT
+    assert tree.errno_of(Unlink(parent=tree.d, name=b"absent", caller=STRANGER)) == errno.ENOENT
     exists = Create(parent=tree.d, name=b"f", mode=REG, uid=13, gid=30, caller=STRANGER)
-    assert tree.says(exists) == errno.EEXIST
+    assert tree.errno_of(exists) == errno.EEXIST
 
 
 def test_moving_a_directory_elsewhere_needs_write_on_it() -> None:
     tree = Tree(0o777)
     move = Rename(parent=tree.d, name=b"s", new_parent=tree.e, new_name=b"s", caller=MEMBER)
-    assert tree.says(move) == errno.EACCES
+    assert tree.errno_of(move) == errno.EACCES
     stay = Rename(parent=tree.d, name=b"s", new_parent=tree.d, new_name=b"t", caller=MEMBER)
-    assert tree.says(stay) == 0
+    assert tree.errno_of(stay) == 0
 
 
 @pytest.mark.parametrize(
@@ -160,9 +160,11 @@ def test_moving_a_directory_elsewhere_needs_write_on_it() -> None:
         ({}, 0),
     ],
 )
-def test_what_is_made_is_its_makers_and_no_device(more: dict[str, int], number: int) -> None:
+def test_a_user_cannot_create_devices_or_files_of_other_owners(
+    more: dict[str, int], number: int
+) -> None:
     tree = Tree(0o777)
-    assert tree.says(new(tree, STRANGER, **more)) == number
+    assert tree.errno_of(new(tree, STRANGER, **more)) == number
 
 
 @pytest.mark.parametrize(
@@ -190,7 +192,7 @@ def test_what_is_made_is_its_makers_and_no_device(more: dict[str, int], number: 
 )
 def test_attributes(change: dict[str, Any], caller: Caller, number: int) -> None:
     tree = Tree()
-    assert tree.says(SetAttr(ino=tree.f, caller=caller, **change)) == number
+    assert tree.errno_of(SetAttr(ino=tree.f, caller=caller, **change)) == number
 
 
 @pytest.mark.parametrize(
@@ -200,13 +202,13 @@ def test_attributes(change: dict[str, Any], caller: Caller, number: int) -> None
         ({"size": 7, "mtime_ns": 5, "now": True}, 0),
         ({"atime_ns": 5, "mtime_ns": 5, "now": True}, 0),
         ({"atime_ns": 5, "mtime_ns": 5}, errno.EPERM),
-        ({"atime_ns": 5, "now": True}, errno.EPERM),  # to leave the other is explicit
+        ({"atime_ns": 5, "now": True}, errno.EPERM),  # setting only one time needs ownership
         ({"mode": 0o600}, errno.EPERM),
     ],
 )
-def test_who_may_write_may_truncate_and_touch(change: dict[str, Any], number: int) -> None:
+def test_write_permission_allows_truncate_and_touch(change: dict[str, Any], number: int) -> None:
     tree = Tree(file=0o666)
-    assert tree.says(SetAttr(ino=tree.f, caller=STRANGER, **change)) == number
+    assert tree.errno_of(SetAttr(ino=tree.f, caller=STRANGER, **change)) == number
 
 
 @pytest.mark.parametrize(
@@ -227,13 +229,13 @@ def test_set_id_bits(
     before: int, change: dict[str, Any], caller: Caller | None, after: int
 ) -> None:
     tree = Tree(file=before)
-    assert tree.says(SetAttr(ino=tree.f, caller=caller, **change)) == 0
+    assert tree.errno_of(SetAttr(ino=tree.f, caller=caller, **change)) == 0
     assert tree.attr(tree.f).mode & 0o7777 == after
 
 
 def test_a_directory_keeps_its_set_id_bits() -> None:
     tree = Tree(0o6777)
-    assert tree.says(SetAttr(ino=tree.d, uid=10, gid=20, caller=ROOT)) == 0
+    assert tree.errno_of(SetAttr(ino=tree.d, uid=10, gid=20, caller=ROOT)) == 0
     assert tree.attr(tree.d).mode & 0o7777 == 0o6777
 
 
@@ -260,59 +262,59 @@ def test_extended_attributes(on: str, name: bytes, caller: Caller | None, number
     tree = Tree()
     ino = getattr(tree, on)
     value = acl.to_xattr(acl.Acl(owner=7, group=5, other=0, mask=5, users=((13, 7),)))
-    assert tree.says(SetXattr(ino=ino, name=name, value=value, caller=caller)) == number
+    assert tree.errno_of(SetXattr(ino=ino, name=name, value=value, caller=caller)) == number
     if number == 0:
         refused = errno.EACCES if name == b"user.a" else errno.EPERM
-        assert tree.says(RemoveXattr(ino=ino, name=name, caller=STRANGER)) == refused
-        assert tree.says(RemoveXattr(ino=ino, name=name, caller=caller)) == 0
-        assert tree.says(RemoveXattr(ino=ino, name=name, caller=caller)) == errno.ENODATA
+        assert tree.errno_of(RemoveXattr(ino=ino, name=name, caller=STRANGER)) == refused
+        assert tree.errno_of(RemoveXattr(ino=ino, name=name, caller=caller)) == 0
+        assert tree.errno_of(RemoveXattr(ino=ino, name=name, caller=caller)) == errno.ENODATA
 
 
-def test_who_may_write_a_file_takes_its_capabilities_away() -> None:
+def test_write_permission_allows_removing_file_capabilities() -> None:
     tree = Tree()
     for caller, number in ((OWNER, errno.EPERM), (ROOT, 0)):
         op = SetXattr(ino=tree.f, name=access.CAPABILITY, value=b"1", caller=caller)
-        assert tree.says(op) == number
+        assert tree.errno_of(op) == number
     for caller, number in ((STRANGER, errno.EACCES), (OWNER, 0)):
         gone = RemoveXattr(ino=tree.f, name=access.CAPABILITY, caller=caller)
-        assert tree.says(gone) == number
+        assert tree.errno_of(gone) == number
 
 
-def test_user_attributes_of_a_sticky_directory_are_its_owners() -> None:
+def test_only_the_owner_sets_user_xattrs_on_a_sticky_directory() -> None:
     tree = Tree(0o1777)
     op = SetXattr(ino=tree.d, name=b"user.a", value=b"", caller=STRANGER)
-    assert tree.says(op) == errno.EPERM
+    assert tree.errno_of(op) == errno.EPERM
 
 
-def test_an_access_list_is_the_mode_too() -> None:
+def test_an_access_acl_and_the_mode_stay_in_sync() -> None:
     tree = Tree(file=0o4640)
     value = acl.to_xattr(acl.Acl(owner=6, group=4, other=0, mask=6, users=((13, 7),)))
-    assert tree.says(SetXattr(ino=tree.f, name=acl.ACCESS, value=value)) == 0
+    assert tree.errno_of(SetXattr(ino=tree.f, name=acl.ACCESS, value=value)) == 0
     attr = tree.attr(tree.f)
     assert attr.mode & 0o7777 == 0o4660
     assert access.permits(attr, STRANGER, access.WRITE)
     assert not access.permits(attr, STRANGER, access.SEARCH)
     assert not access.permits(attr, MEMBER, access.WRITE)
-    assert tree.says(SetAttr(ino=tree.f, mode=0o640)) == 0
+    assert tree.errno_of(SetAttr(ino=tree.f, mode=0o640)) == 0
     attr = tree.attr(tree.f)
     assert not access.permits(attr, STRANGER, access.WRITE)  # the mask
     assert access.permits(attr, STRANGER, access.READ)
     plain = acl.to_xattr(acl.Acl(owner=6, group=0, other=0))
-    assert tree.says(SetXattr(ino=tree.f, name=acl.ACCESS, value=plain)) == 0
+    assert tree.errno_of(SetXattr(ino=tree.f, name=acl.ACCESS, value=plain)) == 0
     assert (tree.attr(tree.f).mode & 0o777, tree.attr(tree.f).acl) == (0o600, b"")
 
 
-def test_a_default_list_is_inherited_and_the_umask_is_not_looked_at() -> None:
+def test_a_default_acl_is_inherited_and_overrides_the_umask() -> None:
     tree = Tree(0o777)
     default = acl.Acl(owner=7, group=7, other=5, mask=7, users=((13, 7),))
     value = acl.to_xattr(default)
-    assert tree.says(SetXattr(ino=tree.d, name=acl.DEFAULT, value=value)) == 0
-    for name, kind, asked, mode in (
+    assert tree.errno_of(SetXattr(ino=tree.d, name=acl.DEFAULT, value=value)) == 0
+    for name, kind, requested, mode in (
         (b"file", REG, 0o664, 0o664),
         (b"dir", DIR, 0o775, 0o775),
         (b"fifo", FIFO, 0o600, 0o600),
     ):
-        op = Create(parent=tree.d, name=name, mode=kind | asked, uid=1, gid=1, umask=0o077)
+        op = Create(parent=tree.d, name=name, mode=kind | requested, uid=1, gid=1, umask=0o077)
         attr = tree.op(op)[0]
         assert attr.mode & 0o777 == mode
         assert acl.of_mode(attr.mode, attr.acl).users == ((13, 7),)
@@ -328,16 +330,16 @@ def test_a_default_list_is_inherited_and_the_umask_is_not_looked_at() -> None:
 
 def test_a_setgid_directory_passes_its_group_on() -> None:
     tree = Tree(0o2777)
-    made = tree.op(new(tree, STRANGER, REG | 0o2755))[0]
-    assert (made.gid, made.mode & 0o7777) == (20, 0o755)  # not for a group one is not in
-    made = tree.op(
+    attr = tree.op(new(tree, STRANGER, REG | 0o2755))[0]
+    assert (attr.gid, attr.mode & 0o7777) == (20, 0o755)  # setgid is cleared for a non-member
+    attr = tree.op(
         Create(parent=tree.d, name=b"m", mode=REG | 0o2755, uid=12, gid=30, caller=SUPPLEMENTARY)
     )[0]
-    assert (made.gid, made.mode & 0o7777) == (20, 0o2755)
-    made = tree.op(
+    assert (attr.gid, attr.mode & 0o7777) == (20, 0o2755)
+    attr = tree.op(
         Create(parent=tree.d, name=b"o", mode=DIR | 0o755, uid=13, gid=30, caller=STRANGER)
     )[0]
-    assert (made.gid, made.mode & 0o7777) == (20, 0o2755)
+    assert (attr.gid, attr.mode & 0o7777) == (20, 0o2755)
 
 
 @pytest.mark.parametrize(
@@ -350,11 +352,11 @@ def test_a_setgid_directory_passes_its_group_on() -> None:
         (os.O_RDONLY | 0x20, access.SEARCH),
     ],
 )
-def test_what_open_wants(flags: int, want: int) -> None:
+def test_open_flags_map_to_permissions(flags: int, want: int) -> None:
     assert access.wanted(flags) == want
 
 
-def test_root_executes_only_what_somebody_may() -> None:
+def test_root_needs_an_execute_bit_to_execute_a_file() -> None:
     tree = Tree(0o000, 0o644)
     assert not access.permits(tree.attr(tree.f), ROOT, access.SEARCH)
     assert access.permits(tree.attr(tree.f), ROOT, access.READ | access.WRITE)
@@ -373,7 +375,7 @@ def test_root_executes_only_what_somebody_may() -> None:
     ],
 )
 def test_reading_extended_attributes(name: bytes, caller: Caller | None, number: int) -> None:
-    there = Tree(file=0o640)
+    tree = Tree(file=0o640)
     with pytest.raises(FsError) if number else contextlib.nullcontext() as refused:
-        access.may_get_xattr(there.attr(there.f), name, caller)
+        access.may_get_xattr(tree.attr(tree.f), name, caller)
     assert number == (refused.value.errno if refused is not None else 0)

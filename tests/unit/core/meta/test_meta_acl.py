@@ -1,4 +1,4 @@
-"""Access lists: formats, inheritance, and the decision against a naive model of acl(5)."""
+"""ACL formats, inheritance, and permission checks against a simple model of acl(5)."""
 
 from __future__ import annotations
 
@@ -35,60 +35,60 @@ def inode(mode: int, uid: int, gid: int, stored: bytes = b"") -> Attr:
     )  # fmt: skip
 
 
-def naive(made: acl.Acl, uid: int, gid: int, caller: Caller, want: int) -> bool:
-    """Acl(5), word by word: "ACCESS CHECK ALGORITHM", with Linux's reading of an empty mask."""
+def naive(sample: acl.Acl, uid: int, gid: int, caller: Caller, want: int) -> bool:
+    """Apply the access check algorithm of acl(5), with Linux's rule for an empty mask."""
     groups = {caller.gid, *caller.groups}
-    mask = 7 if made.mask is None else made.mask
+    mask = 7 if sample.mask is None else sample.mask
     if caller.uid == uid:
-        return made.owner & want == want
-    if made.mask == 0:  # Linux does not look at the list then
-        return (0 if gid in groups else made.other) & want == want
-    matching = [bits for number, bits in made.users if number == caller.uid]
+        return sample.owner & want == want
+    if sample.mask == 0:  # Linux then ignores the ACL
+        return (0 if gid in groups else sample.other) & want == want
+    matching = [bits for number, bits in sample.users if number == caller.uid]
     if matching:
         return matching[0] & mask & want == want
-    entries = [(gid, made.group), *made.groups]
+    entries = [(gid, sample.group), *sample.groups]
     mine = [bits & mask for number, bits in entries if number in groups]
     if mine:
         return any(bits & want == want for bits in mine)
-    return made.other & want == want
+    return sample.other & want == want
 
 
 @given(lists(), IDS, IDS, CALLERS, st.integers(1, 7))
-def test_the_decision_is_that_of_acl_5(
-    made: acl.Acl, uid: int, gid: int, caller: Caller, want: int
+def test_permission_checks_match_the_acl_man_page(
+    sample: acl.Acl, uid: int, gid: int, caller: Caller, want: int
 ) -> None:
-    there = inode(0o100000 | made.bits, uid, gid, acl.beside_mode(made))
-    assert access.permits(there, caller, want) is naive(made, uid, gid, caller, want)
+    attr = inode(0o100000 | sample.bits, uid, gid, acl.beside_mode(sample))
+    assert access.permits(attr, caller, want) is naive(sample, uid, gid, caller, want)
 
 
 @given(lists())
-def test_lists_survive_both_formats(made: acl.Acl) -> None:
-    assert acl.from_xattr(acl.to_xattr(made)) == made
-    assert acl.decode(acl.whole(made)) == made
-    assert acl.of_mode(made.bits, acl.beside_mode(made)) == made
+def test_acls_round_trip_through_both_formats(sample: acl.Acl) -> None:
+    assert acl.from_xattr(acl.to_xattr(sample)) == sample
+    assert acl.decode(acl.whole(sample)) == sample
+    assert acl.of_mode(sample.bits, acl.beside_mode(sample)) == sample
 
 
 @given(lists(), st.integers(0, 0o777))
-def test_a_mode_set_later_changes_owner_mask_and_other(made: acl.Acl, mode: int) -> None:
-    shown = acl.of_mode(mode, acl.beside_mode(made))
+def test_a_mode_set_later_changes_owner_mask_and_other(sample: acl.Acl, mode: int) -> None:
+    shown = acl.of_mode(mode, acl.beside_mode(sample))
     assert shown.bits == mode
-    assert (shown.users, shown.groups) == (made.users, made.groups)
-    assert shown.group == (made.group if made.extended else mode >> 3 & 7)
+    assert (shown.users, shown.groups) == (sample.users, sample.groups)
+    assert shown.group == (sample.group if sample.extended else mode >> 3 & 7)
 
 
 @given(lists(), st.integers(0, 0o7777), st.sampled_from([0o100000, 0o040000]))
-def test_what_is_made_gets_the_default_less_what_its_mode_lacks(
-    made: acl.Acl, mode: int, kind: int
+def test_a_new_inode_inherits_the_default_acl_restricted_by_its_mode(
+    sample: acl.Acl, mode: int, kind: int
 ) -> None:
-    after, stored = acl.inherit(acl.whole(made), kind | mode)
+    after, stored = acl.inherit(acl.whole(sample), kind | mode)
     got = acl.of_mode(after, stored)
     assert after & ~0o777 == (kind | mode) & ~0o777
-    assert (got.owner, got.other) == (made.owner & mode >> 6, made.other & mode)
-    assert (got.users, got.groups) == (made.users, made.groups)
-    if made.mask is None:
-        assert (got.group, got.mask) == (made.group & mode >> 3, None)
+    assert (got.owner, got.other) == (sample.owner & mode >> 6, sample.other & mode)
+    assert (got.users, got.groups) == (sample.users, sample.groups)
+    if sample.mask is None:
+        assert (got.group, got.mask) == (sample.group & mode >> 3, None)
     else:
-        assert (got.group, got.mask) == (made.group, made.mask & mode >> 3)
+        assert (got.group, got.mask) == (sample.group, sample.mask & mode >> 3)
 
 
 def entries(*rows: tuple[int, int, int], version: int = 2) -> bytes:
@@ -114,13 +114,13 @@ MINIMAL = ((1, 6, 0), (4, 4, 0), (32, 4, 0))
         (entries(*[(2, 7, n) for n in range(600)]), errno.E2BIG),
     ],
 )
-def test_what_is_no_list_is_refused(value: bytes, number: int) -> None:
+def test_an_invalid_acl_is_refused(value: bytes, number: int) -> None:
     with pytest.raises(FsError) as refused:
         acl.from_xattr(value)
     assert refused.value.errno == number
 
 
-def test_no_list_and_damage() -> None:
+def test_empty_and_damaged_acls() -> None:
     assert acl.from_xattr(b"") is None
     assert acl.from_xattr(entries()) is None
     for stored in (b"", b"\0\0", b"\0\0\0\0\1"):
@@ -128,9 +128,9 @@ def test_no_list_and_damage() -> None:
             acl.decode(stored)
 
 
-def test_lists_are_kept_as_these_bytes() -> None:
-    made = acl.Acl(owner=7, group=5, other=1, mask=6, users=((258, 6),), groups=((3, 4),))
-    assert acl.beside_mode(made).hex() == "00050000" + "0600000102" + "0c00000003"
-    assert acl.whole(made).hex() == "07050106" + "0600000102" + "0c00000003"
+def test_golden_acl_bytes() -> None:
+    sample = acl.Acl(owner=7, group=5, other=1, mask=6, users=((258, 6),), groups=((3, 4),))
+    assert acl.beside_mode(sample).hex() == "00050000" + "0600000102" + "0c00000003"
+    assert acl.whole(sample).hex() == "07050106" + "0600000102" + "0c00000003"
     assert acl.whole(acl.Acl(owner=7, group=5, other=1)).hex() == "07050108"
     assert acl.beside_mode(acl.Acl(owner=7, group=5, other=1)) == b""

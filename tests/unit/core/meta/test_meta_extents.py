@@ -1,4 +1,4 @@
-"""The overlay algebra against plain lists of labels, one a byte."""
+"""Extent list operations, compared with a model that has one label per byte."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_truncate_and_extend_are_slicing(run: list[Extent], size: int) -> None:
 
 @SETTINGS
 @given(runs(), st.integers(0, 1 << 40))
-def test_a_page_gives_back_its_tiles(run: list[Extent], offset: int) -> None:
+def test_extents_round_trip_through_a_page(run: list[Extent], offset: int) -> None:
     tiles = extents.overlay([], run)
     stored = pages.encode(tiles, since=3)
     back: list[Extent] = []
@@ -94,7 +94,7 @@ def test_a_page_gives_back_its_tiles(run: list[Extent], offset: int) -> None:
     assert [t.segment for t in back] == [t.segment for t in tiles]
 
 
-def test_an_origin_is_where_tiles_begin() -> None:
+def test_an_overlay_on_an_empty_list_starts_at_the_origin() -> None:
     assert extents.overlay([], [chunk(30, 5, 1)], origin=20)[0] == extents.hole(20, 10)
     assert labels(tuple(extents.overlay([], [chunk(20, 5, 1)], origin=20))) == [
         (1, n) for n in range(5)

@@ -1,4 +1,4 @@
-"""Data of files: sizes at the edge, pages, references, packing, collection."""
+"""File data in a shard: size limits, pages, references, packing and garbage collection."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_sparse_growth_is_one_hole() -> None:
         ((inline(0, 5, 1), Extent(offset=5, length=5, kind=2)), errno.EINVAL),
     ],
 )
-def test_extents_no_correct_client_sends(extents: tuple[Extent, ...], number: int) -> None:
+def test_invalid_extents_are_refused(extents: tuple[Extent, ...], number: int) -> None:
     world = World()
     ino = file(world)
     with pytest.raises(FsError) as refused:
@@ -72,7 +72,7 @@ def test_extents_no_correct_client_sends(extents: tuple[Extent, ...], number: in
     assert layout(world, ino) == ()
 
 
-def test_sizes_beyond_the_limit_and_of_other_things() -> None:
+def test_invalid_sizes_and_commits_to_directories_are_refused() -> None:
     world = World()
     ino = file(world)
     for op, number in (
@@ -90,8 +90,8 @@ def test_a_long_file_has_full_pages_and_reads_in_pieces() -> None:
     ino = file(world)
     for n in range(10):
         commit(world, ino, *(chunk((n * 50 + k) * 7, 7, n * 50 + k + 1) for k in range(50)))
-    found = list(world.kvs[0].scan(keys.page(ino, 0), keys.page(ino + 1, 0)))
-    assert len(found) == -(-500 // pages.TILES_MAX)
+    stored = list(world.kvs[0].scan(keys.page(ino, 0), keys.page(ino + 1, 0)))
+    assert len(stored) == -(-500 // pages.TILES_MAX)
     at, pieces = 0, []
     while at < 3500:
         got, end = read.layout(world.kvs[0], ino, at, 3500 - at, 2000)
@@ -102,7 +102,7 @@ def test_a_long_file_has_full_pages_and_reads_in_pieces() -> None:
     check(world)
 
 
-def test_a_layout_gives_whole_extents_and_says_how_far() -> None:
+def test_a_layout_returns_whole_extents_and_the_offset_reached() -> None:
     world = World()
     ino = file(world)
     commit(world, ino, inline(0, 10, 1), chunk(10, 10, 2))
@@ -112,7 +112,7 @@ def test_a_layout_gives_whole_extents_and_says_how_far() -> None:
     assert read.layout(world.kvs[0], ino, 40, 10, 1000) == ((), 50)
 
 
-def test_mtime_may_be_given_and_size_asked() -> None:
+def test_a_commit_can_set_mtime_and_a_minimum_size() -> None:
     world = World()
     ino = file(world)
     attr = commit(world, ino, size=100, mtime_ns=77)
@@ -120,16 +120,16 @@ def test_mtime_may_be_given_and_size_asked() -> None:
     assert commit(world, ino, size=50).size == 100
 
 
-def test_ctime_is_of_the_write_and_never_goes_back() -> None:
+def test_ctime_is_the_write_time_and_never_decreases() -> None:
     world = World()
     ino = file(world)
-    made = commit(world, ino, size=1)
-    later = made.ctime_ns + 1000
+    attr = commit(world, ino, size=1)
+    later = attr.ctime_ns + 1000
     assert commit(world, ino, size=2, mtime_ns=later).ctime_ns == later
     assert commit(world, ino, size=3, mtime_ns=5).ctime_ns == later
 
 
-def test_reverse_references_tell_what_lives_in_a_segment() -> None:
+def test_reverse_references_track_the_live_chunks_of_a_segment() -> None:
     world = World()
     ino = file(world)
     far = 1 << 40
@@ -148,7 +148,7 @@ def test_reverse_references_tell_what_lives_in_a_segment() -> None:
     check(world)
 
 
-def test_sealed_bytes_leave_with_their_last_extent() -> None:
+def test_an_inline_chunk_is_deleted_with_its_last_extent() -> None:
     world = World()
     ino = file(world)
     commit(world, ino, inline(0, 30, 1))
@@ -206,7 +206,7 @@ def test_condemned_and_deleted_segments_are_refused() -> None:
         world.one(0, Condemn(round=9, segments=(b"short",)))
 
 
-def test_deleted_segments_are_refused_for_ever_and_kept_as_ranges() -> None:
+def test_deleted_segments_are_refused_permanently_and_stored_as_ranges() -> None:
     world = World()
     ino = file(world)
     commit(world, ino, chunk(0, 5, 1, segment=4))
@@ -226,7 +226,7 @@ def test_deleted_segments_are_refused_for_ever_and_kept_as_ranges() -> None:
     check(world)
 
 
-def test_reclaiming_is_bounded_and_never_touches_what_has_a_name() -> None:
+def test_reclaiming_is_incremental_and_refuses_linked_inodes() -> None:
     world = World()
     ino = file(world)
     for n in range(6):

@@ -29,7 +29,7 @@ def records(world: World, ino: int, *extents: Extent) -> list[JournalRecord]:
     ]
 
 
-def test_records_count_in_their_order_up_to_a_gap_and_make_one_version() -> None:
+def test_records_replay_in_order_up_to_a_gap_as_one_version() -> None:
     world = World()
     ino = file(world)
     first, second, _, fourth = records(world, ino, *(inline(5 * n, 10, n) for n in range(4)))
@@ -61,7 +61,7 @@ def test_a_journal_that_has_ended_changes_nothing(since: str) -> None:
     assert read.attr(world.kvs[0], ino) == before
 
 
-def test_a_record_that_only_followers_took_passes_no_quota() -> None:
+def test_a_record_that_only_followers_accepted_cannot_exceed_a_quota() -> None:
     world = World()
     ino = file(world)
     cap = Cap(domain=Domain(USER, 0), bytes=8192, inodes=10)
@@ -87,7 +87,7 @@ def test_a_file_that_is_being_trimmed_has_no_journal(monkeypatch: pytest.MonkeyP
     assert not journal.is_open(world.kvs[0], record.journal)
 
 
-def test_what_no_client_sends_is_refused() -> None:
+def test_invalid_records_are_refused() -> None:
     world = World()
     good, of_a_segment = records(world, file(world), inline(0, 10, 1), chunk(0, 10, 2))
     journal.check(good)
@@ -105,7 +105,7 @@ NUMBERS = st.sampled_from([-(1 << 63), -1, 0, 1, 10, 1 << 44, (1 << 63) - 1, (1 
     of_commit=st.dictionaries(st.sampled_from(["ino", "size", "mtime_ns", "ctime_ns"]), NUMBERS),
     of_extent=st.dictionaries(st.sampled_from(["offset", "length", "raw", "skip"]), NUMBERS),
 )
-def test_whatever_a_follower_takes_stops_no_replica_and_ends(
+def test_replaying_any_accepted_record_ends_the_journal_without_a_crash(
     of_commit: dict[str, int], of_extent: dict[str, int]
 ) -> None:
     world = World()

@@ -1,4 +1,4 @@
-"""POSIX details of names that chance would seldom meet."""
+"""POSIX namespace corner cases that random tests rarely reach."""
 
 from __future__ import annotations
 
@@ -88,15 +88,15 @@ def test_refusals(op: ClientOp, number: int) -> None:
     assert ("cross" in error.detail) == (number == errno.EXDEV)
 
 
-def test_who_is_there_already() -> None:
+def test_eexist_carries_the_attributes_of_the_existing_inode() -> None:
     world = World()
-    there = make(world, b"n")
+    existing = make(world, b"n")
     error = refusal(world, Create(parent=1, name=b"n", mode=REG, uid=0, gid=0))
     assert error.errno == errno.EEXIST
-    assert msgspec.convert(error.detail["attr"], Attr) == there
+    assert msgspec.convert(error.detail["attr"], Attr) == existing
 
 
-def test_setgid_passes_the_group_on_and_to_directories_itself() -> None:
+def test_a_setgid_directory_passes_on_its_group_and_setgid_bit() -> None:
     world = World()
     parent = make(world, b"d", DIR | 0o2755)
     world.op(SetAttr(ino=parent.ino, gid=42))
@@ -121,7 +121,7 @@ def test_times_move_as_posix_says() -> None:
     assert resized.data_version == 2
 
 
-def test_reads_told_late_move_only_what_is_as_it_was_read() -> None:
+def test_reported_reads_update_atime_only_if_the_inode_is_unchanged() -> None:
     world = World()
     file = make(world, b"f")
     kv, later = world.kvs[0], file.ctime_ns + 1
@@ -153,7 +153,7 @@ def test_renaming_one_name_of_an_inode_to_another_does_nothing() -> None:
     assert old == new == before
 
 
-def test_links_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hard_links_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "NLINK_MAX", 4)
     world = World()
     file, top = make(world, b"f"), make(world, b"t", DIR)
@@ -164,7 +164,7 @@ def test_links_have_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     assert refusal(world, Link(ino=file.ino, parent=1, name=b"j")).errno == errno.EMLINK
     for name in (b"z", b"zz", b"zzz"):
         make(world, name, DIR, top.ino)
-    assert read.attr(world.kvs[0], top.ino).nlink == 7, "not of subdirectories"
+    assert read.attr(world.kvs[0], top.ino).nlink == 7, "subdirectories are not limited"
     rename = Rename(parent=1, name=b"t", new_parent=top.ino, new_name=b"n")
     assert refusal(world, rename).errno == errno.EINVAL
 
@@ -216,7 +216,7 @@ def test_create_may_grant_the_write_lease() -> None:
     assert read.write_lease(world.kvs[0], make(world, b"d", DIR, lease=3).ino) == SESSION
 
 
-def test_special_files_keep_what_they_are() -> None:
+def test_special_files_keep_their_rdev_and_target() -> None:
     world = World()
     device = make(world, b"dev", stat.S_IFBLK | 0o600, rdev=259)
     assert (device.mode, device.rdev) == (stat.S_IFBLK | 0o600, 259)
@@ -224,7 +224,7 @@ def test_special_files_keep_what_they_are() -> None:
     assert (link.target, link.size) == (b"../x", 4)
 
 
-def test_what_an_operation_touches() -> None:
+def test_touched_lists_inodes_entries_and_shards() -> None:
     world = World()
     directory, file = make(world, b"d", DIR), make(world, b"f")
     kv = world.kvs[0]
@@ -241,7 +241,7 @@ def test_what_an_operation_touches() -> None:
     ("name_bytes", "value_bytes", "fit"),
     [(xattrs.XATTR_NAME_BYTES_MAX, 0, 256), (8, xattrs.VALUE_BYTES_MAX, 15)],
 )
-def test_an_inode_has_room_for_so_many_xattrs(name_bytes: int, value_bytes: int, fit: int) -> None:
+def test_xattrs_per_inode_are_limited(name_bytes: int, value_bytes: int, fit: int) -> None:
     world = World()
     ino = make(world, b"f").ino
     *fitting, beyond = (
@@ -251,4 +251,4 @@ def test_an_inode_has_room_for_so_many_xattrs(name_bytes: int, value_bytes: int,
     for op in fitting:
         world.op(op)
     assert refusal(world, beyond).errno == errno.ENOSPC
-    world.op(fitting[0])  # what is replaced does not count
+    world.op(fitting[0])  # the replaced value does not count

@@ -1,4 +1,4 @@
-"""The table of operations leaves none out, and every column of it can be read."""
+"""The table of client operations is complete and consistent."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_every_operation_has_a_row() -> None:
 
 
 @pytest.mark.parametrize("op", SAMPLES, ids=lambda op: type(op).__name__)
-def test_a_row_is_true_to_itself(op: Any) -> None:
+def test_each_row_is_consistent(op: Any) -> None:
     row: Operation = OPERATIONS[type(op)]
     names = set(row.names(op))
     assert names >= set(row.leads(op)) >= set(row.ends(op))
@@ -49,7 +49,7 @@ def test_a_row_is_true_to_itself(op: Any) -> None:
     assert not (row.is_reading(op) and (names or row.changes(op)))
 
 
-def test_an_operation_weighs_what_it_carries() -> None:
+def test_the_size_estimate_includes_the_payload() -> None:
     weights = {type(op): OPERATIONS[type(op)].weight(op) for op in SAMPLES}
     plain = weights[meta.Unlink]
     assert weights[meta.SetXattr] == plain + 1000

@@ -1,4 +1,4 @@
-"""A shard enforces protection by itself, whatever a client or a transaction asks for."""
+"""A shard enforces inode protection against both clients and transactions."""
 
 from __future__ import annotations
 

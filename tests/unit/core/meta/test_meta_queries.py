@@ -1,4 +1,4 @@
-"""The collector's questions to a shard: pages of candidates, what nothing refers to."""
+"""The garbage collector's shard queries for candidate and unreferenced segments."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ def _segment(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
-def _ask(kv: MemoryStore, query: queries.Candidates | queries.Unreferred) -> tuple[bytes, ...]:
+def _query(kv: MemoryStore, query: queries.Candidates | queries.Unreferred) -> tuple[bytes, ...]:
     return queries.decode_segments(queries.answer(kv, queries.encode(query)))
 
 
 def test_candidates_come_in_pages() -> None:
     kv = MemoryStore()
-    assert _ask(kv, queries.Candidates(limit=9)) == ()
+    assert _query(kv, queries.Candidates(limit=9)) == ()
     for number in range(1, 6):
         kv.put(keys.candidate(_segment(number)), b"")
-    first = _ask(kv, queries.Candidates(limit=3))
-    rest = _ask(kv, queries.Candidates(limit=3, after=first[-1]))
+    first = _query(kv, queries.Candidates(limit=3))
+    rest = _query(kv, queries.Candidates(limit=3, after=first[-1]))
     assert first + rest == tuple(_segment(n) for n in range(1, 6))
 
 
-def test_what_an_extent_refers_to_is_left_out() -> None:
+def test_referenced_segments_are_omitted() -> None:
     kv = MemoryStore()
     start, _end = keys.references_range(_segment(1))
     kv.put(start + b"anything", b"")
-    asked = queries.Unreferred(segments=(_segment(1), _segment(2)))
-    assert _ask(kv, asked) == (_segment(2),)
+    query = queries.Unreferred(segments=(_segment(1), _segment(2)))
+    assert _query(kv, query) == (_segment(2),)
 
 
 def test_garbage_is_malformed() -> None:

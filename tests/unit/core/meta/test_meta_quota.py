@@ -1,4 +1,4 @@
-"""Counting of quotas: exact, refused whole, trees that names do not leave."""
+"""Quota accounting in a shard: exact counts, atomic refusal and tree boundaries."""
 
 import errno
 import stat
@@ -42,8 +42,8 @@ def caps(world, domain, *, size=-2, inodes=-2, version=1):
 
 
 def used(world, domain):
-    there = quota.usage(world.kvs[0], domain)
-    return there.bytes, there.inodes
+    usage = quota.usage(world.kvs[0], domain)
+    return usage.bytes, usage.inodes
 
 
 def refused(world, op):
@@ -53,7 +53,7 @@ def refused(world, op):
     check(world)
 
 
-def test_everything_made_written_cut_and_removed_is_counted():
+def test_create_write_truncate_and_unlink_are_counted():
     world = World()
     ino = make(world, b"f")
     write(world, ino, 100)
@@ -69,7 +69,7 @@ def test_everything_made_written_cut_and_removed_is_counted():
     check(world)
 
 
-def test_what_does_not_fit_is_refused_whole():
+def test_an_operation_over_quota_is_refused_atomically():
     world = World()
     caps(world, ALICE, size=100, inodes=3)
     ino = make(world, b"a")
@@ -84,24 +84,24 @@ def test_what_does_not_fit_is_refused_whole():
     assert used(world, ALICE) == (100, 3)
 
 
-def test_a_charge_is_room_that_others_do_not_get():
+def test_reserved_quota_is_unavailable_to_other_files():
     world = World()
     caps(world, ALICE, size=1000)
-    one, two = make(world, b"a"), make(world, b"b")
-    attr = world.op(Charge(ino=one, size=400, want=10_000))[0]
+    first, second = make(world, b"a"), make(world, b"b")
+    attr = world.op(Charge(ino=first, size=400, want=10_000))[0]
     assert attr.charged == 400 + 600 // 8
-    refused(world, Charge(ino=two, size=700, want=700))
-    write(world, one, 300)
+    refused(world, Charge(ino=second, size=700, want=700))
+    write(world, first, 300)
     assert quota.usage(world.kvs[0], ALICE).held == attr.charged - 300
-    world.op(Charge(ino=one, size=0))
-    world.op(Charge(ino=two, size=700))
+    world.op(Charge(ino=first, size=0))
+    world.op(Charge(ino=second, size=700))
     check(world)
-    world.apply(0, DropLeases(session=SESSION, inos=(two,)))
-    assert quota.usage(world.kvs[0], ALICE).held == 0, "it goes with the lease"
+    world.apply(0, DropLeases(session=SESSION, inos=(second,)))
+    assert quota.usage(world.kvs[0], ALICE).held == 0, "the reservation ends with the lease"
     check(world)
 
 
-def test_caps_are_not_lowered_below_what_is_used_and_old_leaders_set_none():
+def test_caps_stay_above_usage_and_stale_leaders_are_refused():
     world = World()
     write(world, make(world, b"a"), 500)
     row = caps(world, ALICE, size=100)
@@ -111,22 +111,22 @@ def test_caps_are_not_lowered_below_what_is_used_and_old_leaders_set_none():
         world.one(0, SetCaps(term=0, caps=()))
 
 
-def test_caps_above_their_share_follow_down_what_is_given_back():
+def test_caps_above_their_share_shrink_as_usage_falls():
     world = World()
-    one, two = make(world, b"a"), make(world, b"b")
-    write(world, one, 300)
-    world.op(Charge(ino=one, size=500, want=500))
+    first, second = make(world, b"a"), make(world, b"b")
+    write(world, first, 300)
+    world.op(Charge(ino=first, size=500, want=500))
     assert caps(world, ALICE, size=100).cap_bytes == 500
-    assert caps(world, ALICE, size=500, inodes=9).cap_bytes == 500, "only inodes are set anew"
-    world.op(Charge(ino=one, size=0))
-    refused(world, Charge(ino=two, size=1, want=1))
-    world.op(SetAttr(ino=one, size=0))
-    world.op(Charge(ino=two, size=100, want=100))
-    refused(world, Charge(ino=one, size=1, want=1))
+    assert caps(world, ALICE, size=500, inodes=9).cap_bytes == 500, "only the inode cap changes"
+    world.op(Charge(ino=first, size=0))
+    refused(world, Charge(ino=second, size=1, want=1))
+    world.op(SetAttr(ino=first, size=0))
+    world.op(Charge(ino=second, size=100, want=100))
+    refused(world, Charge(ino=first, size=1, want=1))
     assert quota.usage(world.kvs[0], ALICE).cap_bytes == 100
 
 
-def test_names_do_not_cross_the_edge_of_a_tree():
+def test_renames_and_links_do_not_cross_a_quota_tree_boundary():
     world = World()
     tree, beside = (make(world, name, mode=DIR | 0o755) for name in (b"tree", b"beside"))
     inside = make(world, b"in", parent=tree)
@@ -158,7 +158,7 @@ def test_names_do_not_cross_the_edge_of_a_tree():
     check(world)
 
 
-def test_trash_does_not_count_until_it_comes_back():
+def test_files_in_the_trash_do_not_count_until_restored():
     world = World()
     world.one(0, SetTrash(keep_s=60))
     ino = make(world, b"f")
@@ -174,7 +174,7 @@ def test_trash_does_not_count_until_it_comes_back():
     check(world)
 
 
-def test_a_directory_of_another_shard_is_promised_its_inode():
+def test_a_cross_shard_mkdir_reserves_inode_quota():
     world = World(2)
     cap = Cap(domain=ALICE, inodes=1)
     world.one(1, SetCaps(term=1, caps=(cap,), version=1))
@@ -187,11 +187,11 @@ def test_a_directory_of_another_shard_is_promised_its_inode():
     assert quota.usage(world.kvs[1], ALICE).promised == 0
     world.one(1, TxnPrepare(txid=b"three", coordinator=0, steps=(step,)))
     world.one(1, TxnFinish(txid=b"three", commit=True))
-    there = quota.usage(world.kvs[1], ALICE)
-    assert (there.inodes, there.promised) == (1, 0)
+    usage = quota.usage(world.kvs[1], ALICE)
+    assert (usage.inodes, usage.promised) == (1, 0)
 
 
-def test_a_shard_older_than_quotas_counts_what_it_has():
+def test_a_shard_that_predates_quotas_counts_its_existing_inodes():
     world = World()
     inos = [make(world, b"%d" % n) for n in range(600)]
     kv = world.kvs[0]
@@ -207,7 +207,7 @@ def test_a_shard_older_than_quotas_counts_what_it_has():
     check(world)
 
 
-def test_needs_are_seen_before_they_are_refused():
+def test_missing_quota_is_predicted_before_applying():
     world = World()
     caps(world, ALICE, size=100, inodes=1)
     ino = make(world, b"a")

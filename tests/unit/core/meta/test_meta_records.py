@@ -126,18 +126,18 @@ RECORDS = {
 
 
 @pytest.mark.parametrize("name", list(KEYS))
-def test_keys_are_these_bytes(name: str) -> None:
-    made, golden = KEYS[name]
-    assert made.hex() == golden
+def test_golden_key_bytes(name: str) -> None:
+    encoded, golden = KEYS[name]
+    assert encoded.hex() == golden
 
 
 @pytest.mark.parametrize("name", list(RECORDS))
-def test_records_are_these_bytes(name: str) -> None:
-    made, golden = RECORDS[name]
-    assert made.hex() == golden
+def test_golden_record_bytes(name: str) -> None:
+    encoded, golden = RECORDS[name]
+    assert encoded.hex() == golden
 
 
-def test_a_batch_of_before_operations_had_a_time_is_read() -> None:
+def test_an_old_batch_without_operation_times_decodes() -> None:
     entry = bytes.fromhex("92059196a36f70730102019193a6756e6c696e6b01c4016e93000090")
     command = commands.decode_batch(entry).commands[0]
     assert command == commands.ClientOps(
@@ -145,27 +145,27 @@ def test_a_batch_of_before_operations_had_a_time_is_read() -> None:
     )
 
 
-def test_a_lock_of_before_clients_kept_any_is_read() -> None:
+def test_an_old_lock_without_the_held_field_decodes() -> None:
     entry = bytes.fromhex("92059197a36f7073010201919aa46c6f636b040901020307c2c2c293000090c2")
     (command,) = commands.decode_batch(entry).commands
     assert isinstance(command, commands.ClientOps)
     assert command.ops == (Lock(ino=4, owner=9, kind=1, start=2, end=3, pid=7),)
 
 
-def test_an_inode_of_before_access_lists_is_read() -> None:
+def test_an_old_inode_without_acls_decodes() -> None:
     value = bytes.fromhex("0100000001dc0014cd81a4010203000405060708090a0b0c00c40000000d00")
     inode = records.INODE.decode(value)
     assert (inode.mode, inode.hlc, inode.acl, inode.default_acl) == (0o100644, 13, b"", b"")
 
 
-def test_an_operation_for_somebody_is_these_bytes() -> None:
-    made = batch(Unlink(parent=1, name=b"n", caller=Caller(7, 8, (9,))))
-    assert made.hex() == (
+def test_golden_bytes_of_an_operation_with_a_caller() -> None:
+    encoded = batch(Unlink(parent=1, name=b"n", caller=Caller(7, 8, (9,))))
+    assert encoded.hex() == (
         "92059197a36f70730102019196a6756e6c696e6b01c4016e0000930708910993000090c2"
     )
 
 
-def test_a_page_is_these_bytes() -> None:
+def test_golden_page_bytes() -> None:
     tiles = [hole(0, 10), chunk(10, 5, 3, segment=2, skip=1), inline(15, 4, 6)]
     page = records.PAGE.decode(pages.encode(tiles, 2))
     assert pages.encode(tiles, 2)[:5].hex() == "0100000002"
@@ -186,7 +186,7 @@ def test_since_is_the_history_epoch() -> None:
 
 
 @pytest.mark.parametrize("value", [b"", b"\x01\0\0\0\0", b"\x01\0\0\0\0\xc1"])
-def test_what_does_not_decode_is_corrupt(value: bytes) -> None:
+def test_an_undecodable_record_is_corrupt(value: bytes) -> None:
     with pytest.raises(Corrupt):
         records.COUNT.decode(value)
 

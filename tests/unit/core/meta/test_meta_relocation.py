@@ -1,4 +1,4 @@
-"""Relocation: chunks are read from other segments; nothing else changes."""
+"""Relocation points extents at other segments and changes nothing else."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_every_piece_of_a_chunk_follows_and_the_old_segment_is_garbage() -> None
     assert again.replaced == 0
 
 
-def test_references_are_gone_through_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_references_are_processed_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relocation, "REFERENCES_MAX", 2)
     world = World()
     inos = [file(world, b"f%d" % n) for n in range(5)]
@@ -63,7 +63,7 @@ def test_references_are_gone_through_page_by_page(monkeypatch: pytest.MonkeyPatc
     check(world)
 
 
-def test_nothing_is_read_from_what_is_being_collected_or_makes_no_sense() -> None:
+def test_condemned_or_invalid_targets_are_refused() -> None:
     world = World()
     ino = file(world)
     extent = chunk(0, 100, 1)

@@ -1,4 +1,4 @@
-"""Chunks of an older key are found wherever something shows them; none comes after retirement."""
+"""Re-encryption finds all chunks under old keys, and retired keys are refused."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tests.model.shard_world import World, check, chunk, inline
 from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 
 
-def anew(extent: Extent, to: int = 70) -> tuple[bytes, ChunkRef]:
+def reencrypted(extent: Extent, to: int = 70) -> tuple[bytes, ChunkRef]:
     return extent.chunk_id, ChunkRef(
         chunk_id=b"n" + extent.chunk_id[1:], segment=segment(to), data=2, parity=1,
         segment_length=1 << 20, at=77, stored=99, raw=extent.raw, key_version=2,
     )  # fmt: skip
 
 
-def found(world: World, below: int = 2) -> list[resealing.OldPage]:
+def pages_with_old_keys(world: World, below: int = 2) -> list[resealing.OldPage]:
     pages: list[resealing.OldPage] = []
     after = b""
     while True:
@@ -32,9 +32,9 @@ def found(world: World, below: int = 2) -> list[resealing.OldPage]:
             return pages
 
 
-def reseal(world: World) -> int:
-    pages = found(world)
-    chunks = {anew(e) for page in pages for e in page.extents}
+def reencrypt(world: World) -> int:
+    pages = pages_with_old_keys(world)
+    chunks = {reencrypted(e) for page in pages for e in page.extents}
     done = world.one(
         0, commands.Reseal(pages=tuple(p.key for p in pages), chunks=tuple(sorted(chunks)))
     )
@@ -43,7 +43,9 @@ def reseal(world: World) -> int:
 
 
 @pytest.mark.parametrize("looked_at", [1, 512])
-def test_whatever_is_shown_is_sealed_anew(looked_at: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_live_and_snapshot_chunks_are_reencrypted(
+    looked_at: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(resealing, "LOOKED_AT_MAX", looked_at)
     world = World()
     files = [file(world, b"f%d" % n) for n in range(3)]
@@ -51,13 +53,13 @@ def test_whatever_is_shown_is_sealed_anew(looked_at: int, monkeypatch: pytest.Mo
     commit(world, files[1], chunk(30, 10, 1, skip=5, raw=100))
     commit(world, files[2], replace(chunk(0, 9, 3), key_version=2))
     world.one(0, commands.TakeSnapshot(epoch=1))
-    commit(world, files[0], chunk(0, 50, 4), inline(90, 30, 5))  # the snapshot keeps what was
+    commit(world, files[0], chunk(0, 50, 4), inline(90, 30, 5))  # the snapshot keeps the old
     before = [layout(world, ino) for ino in files]
-    assert {e.inline for page in found(world) for e in page.extents if e.inline} == {
+    assert {e.inline for page in pages_with_old_keys(world) for e in page.extents if e.inline} == {
         inline(0, 1, label).inline for label in (2, 5)
     }
-    assert reseal(world) == 6
-    assert not found(world)
+    assert reencrypt(world) == 6
+    assert not pages_with_old_keys(world)
     for ino, old in zip(files, before, strict=True):
         shown = [(e.offset, e.length, e.skip, e.chunk_id[1:]) for e in layout(world, ino)]
         assert shown == [(e.offset, e.length, e.skip, e.chunk_id[1:]) for e in old]
@@ -67,28 +69,28 @@ def test_whatever_is_shown_is_sealed_anew(looked_at: int, monkeypatch: pytest.Mo
     check(world)
 
 
-def test_no_extent_of_a_retired_key_is_taken() -> None:
+def test_extents_under_a_retired_key_are_refused() -> None:
     world = World()
-    one, other = file(world), file(world, b"g")
-    commit(world, one, chunk(0, 100, 1), inline(100, 20, 2))
+    first, other = file(world), file(world, b"g")
+    commit(world, first, chunk(0, 100, 1), inline(100, 20, 2))
     world.one(0, commands.RetireKeys(below=2))
-    world.one(0, commands.RetireKeys(below=1))  # it comes late
+    world.one(0, commands.RetireKeys(below=1))  # a delayed command
     for extent in (chunk(0, 9, 3), inline(0, 9, 3)):
         with pytest.raises(Condemned, match="retired key"):
             commit(world, other, extent)
     with pytest.raises(Condemned):
-        world.op(CopyRange(ino=other, to=0, source=one, start=0, length=120, mtime_ns=1))
+        world.op(CopyRange(ino=other, to=0, source=first, start=0, length=120, mtime_ns=1))
     commit(world, other, replace(inline(0, 9, 3), key_version=2))
-    reseal(world)
-    world.op(CopyRange(ino=other, to=0, source=one, start=0, length=120, mtime_ns=1))
+    reencrypt(world)
+    world.op(CopyRange(ino=other, to=0, source=first, start=0, length=120, mtime_ns=1))
     check(world)
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_invalid_replacements_are_refused() -> None:
     world = World()
     commit(world, file(world), extent := chunk(0, 100, 1))
-    pages = tuple(page.key for page in found(world))
-    old, ref = anew(extent)
+    pages = tuple(page.key for page in pages_with_old_keys(world))
+    old, ref = reencrypted(extent)
     with pytest.raises(FsError):
         world.one(0, commands.Reseal(pages=pages, chunks=((old, replace(ref, at=1 << 20)),)))
     world.one(0, commands.Condemn(round=1, segments=(ref.segment,)))

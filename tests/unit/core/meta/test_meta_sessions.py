@@ -1,4 +1,4 @@
-"""Exactly once: repeats, refusals that are no answers, expiry and return."""
+"""Exactly-once operations: retries, retryable refusals, session expiry and reopening."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_numbers_may_come_out_of_order_each_once() -> None:
     assert session.applied == 3
 
 
-def test_answers_seen_are_forgotten_and_not_applied_again() -> None:
+def test_acknowledged_replies_are_discarded_and_not_applied_again() -> None:
     world = World()
     world.apply(0, ops(1, create(b"a"), create(b"b")))
     world.apply(0, ops(3, create(b"c"), acked=3))
@@ -108,7 +108,7 @@ def test_expiry_takes_leases_and_refuses_until_the_session_returns() -> None:
     check(world)
 
 
-def test_opening_again_says_what_is_held() -> None:
+def test_reopening_reports_the_held_leases() -> None:
     world = World()
     ino = world.op(create(b"a"))[0].ino
     world.op(Acquire(ino=ino))
@@ -122,7 +122,7 @@ def test_an_unknown_session_is_expired() -> None:
     assert isinstance(error_of(refused[0]), SessionExpired)
 
 
-def test_a_refusal_before_the_log_is_an_answer_once() -> None:
+def test_a_refusal_is_stored_only_if_there_is_no_reply_yet() -> None:
     world = World()
     no = OpResult(error=FsError(errno.ELOOP).to_wire())
     assert world.one(0, Refuse(session=SESSION, seq=1, answer=no)).answer == no

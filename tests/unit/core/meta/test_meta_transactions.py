@@ -1,4 +1,4 @@
-"""Transactions, one case at a time: what is held, who is told, what a repeat does."""
+"""Cross-shard transactions: locks, decisions and repeated messages."""
 
 from __future__ import annotations
 
@@ -44,22 +44,22 @@ def prepare(world: World, shard: int, *steps: Step, txid: bytes = TX) -> Prepare
 
 def locked(world: World, op: ClientOp) -> None:
     result = world.ops(op, SetAttr(ino=1, mode=0o700))
-    for one in result:
-        assert one.error is not None, op
-        error = from_wire(one.error)
+    for reply in result:
+        assert reply.error is not None, op
+        error = from_wire(reply.error)
         assert isinstance(error, Locked)
         assert error.detail == {"txid": TX, "coordinator": 0}
 
 
 def remote_directory(world: World, name: bytes = b"far") -> int:
-    """Make a directory of the root whose inode is in shard 1."""
-    made = prepare(world, 1, MakeInode(parent=1, mode=DIR | 0o755, uid=0, gid=0), txid=name)
-    ino = made.inos[0]
+    """Create a subdirectory of the root whose inode is in shard 1."""
+    prepared = prepare(world, 1, MakeInode(parent=1, mode=DIR | 0o755, uid=0, gid=0), txid=name)
+    ino = prepared.inos[0]
     attach = Attach(parent=1, name=name, ino=ino, kind=DIR)
     decided = world.one(0, TxnDecide(txid=name, commit=True, steps=(attach,)))
     assert decided.commit
-    assert read.locked(world.kvs[1], ino) == (name, 0)  # the name shows already: who asks waits
-    attr = world.one(1, TxnFinish(txid=name, commit=True, token=made.token)).attrs[0]
+    assert read.locked(world.kvs[1], ino) == (name, 0)  # the entry is visible, so readers wait
+    attr = world.one(1, TxnFinish(txid=name, commit=True, token=prepared.token)).attrs[0]
     assert read.locked(world.kvs[1], ino) is None
     assert (attr.nlink, attr.parent, attr.size) == (2, 1, 0)
     for shard in (0, 1):
@@ -68,7 +68,7 @@ def remote_directory(world: World, name: bytes = b"far") -> int:
     return ino
 
 
-def test_what_is_in_another_shard_is_left_to_a_transaction() -> None:
+def test_cross_shard_operations_require_a_transaction() -> None:
     world = World(2)
     far = remote_directory(world)
     make(world, b"f")
@@ -155,7 +155,7 @@ def test_a_walk_that_meets_a_moving_directory_waits() -> None:
         (Empty(ino=3), errno.ENOTDIR),
     ],
 )
-def test_a_step_that_cannot_be_refuses_all(step: Step, number: int) -> None:
+def test_one_invalid_step_fails_the_whole_prepare(step: Step, number: int) -> None:
     world = World()
     directory = make(world, b"d", DIR | 0o755)
     assert (directory, make(world, b"f")) == (2, 3)
@@ -167,7 +167,7 @@ def test_a_step_that_cannot_be_refuses_all(step: Step, number: int) -> None:
     assert read.open_transactions(world.kvs[0]) == ()
 
 
-def test_a_stale_plan_is_told_to_look_again() -> None:
+def test_a_stale_plan_gets_a_retryable_error() -> None:
     world = World()
     make(world, b"d", DIR | 0o755)
     make(world, b"f")
@@ -203,13 +203,13 @@ def test_a_late_preparation_cannot_be_finished_by_a_late_finish() -> None:
     file = make(world, b"f")
     step = Adjust(ino=file, nlink_delta=1)
     attach = Attach(parent=1, name=b"g", ino=file, kind=REG)
-    made = prepare(world, 0, step, attach)
-    finish = TxnFinish(txid=TX, commit=True, token=made.token)
+    prepared = prepare(world, 0, step, attach)
+    finish = TxnFinish(txid=TX, commit=True, token=prepared.token)
     world.one(0, finish)
     world.one(0, TxnForget(txid=TX))
     world.op(Unlink(parent=1, name=b"g"))
     late = prepare(world, 0, step, attach)
-    assert late.token != made.token
+    assert late.token != prepared.token
     assert world.one(0, finish) == Finished()
     assert read.attr(world.kvs[0], file).nlink == 1
     assert not world.one(0, TxnDecide(txid=TX, commit=False)).commit
@@ -227,45 +227,49 @@ def test_an_abort_before_the_preparation_is_remembered() -> None:
         world.one(0, TxnForget(txid=TX))
 
 
-def test_the_first_decision_stands() -> None:
+def test_the_first_decision_is_final() -> None:
     world = World()
     assert world.one(0, TxnDecide(txid=TX, commit=False)) == Decided(commit=False)
     answer = OpResult()
-    wish = TxnDecide(txid=TX, commit=True, session=SESSION, seq=1, answer=answer)
-    assert not world.one(0, wish).commit
+    request = TxnDecide(txid=TX, commit=True, session=SESSION, seq=1, answer=answer)
+    assert not world.one(0, request).commit
     assert read.answer(world.kvs[0], SESSION, 1) is None
     assert world.one(0, TxnDecide(txid=TY, commit=True)).commit
     assert world.one(0, TxnDecide(txid=TY, commit=False)).commit
-    found = {t.txid: (t.decided, t.coordinator) for t in read.open_transactions(world.kvs[0])}
-    assert found == {TX: (False, 0), TY: (True, 0)}
+    decisions = {t.txid: (t.decided, t.coordinator) for t in read.open_transactions(world.kvs[0])}
+    assert decisions == {TX: (False, 0), TY: (True, 0)}
 
 
 def test_deciding_prepares_applies_and_answers_in_one_entry() -> None:
     world = World()
     file = make(world, b"f")
     steps = (Adjust(ino=file, nlink_delta=1), Attach(parent=1, name=b"g", ino=file, kind=REG))
-    wish = TxnDecide(txid=TX, commit=True, session=SESSION, seq=2, answer=OpResult(), steps=steps)
-    decided = world.one(0, wish)
+    request = TxnDecide(
+        txid=TX, commit=True, session=SESSION, seq=2, answer=OpResult(), steps=steps
+    )
+    decided = world.one(0, request)
     assert decided.commit
     assert [a.nlink for a in decided.attrs] == [2, 2]
-    assert world.one(0, wish) == Decided(commit=True)
+    assert world.one(0, request) == Decided(commit=True)
     assert read.answer(world.kvs[0], SESSION, 2) == OpResult()
     full = OpResult(attrs=tuple(a for a in decided.attrs if isinstance(a, Attr)))
     assert world.one(0, TxnForget(txid=TX, answer=full)) == Done()
     assert read.answer(world.kvs[0], SESSION, 2) == full
-    assert not world.one(0, wish).commit, "its number was answered: a late repeat aborts"
+    assert not world.one(0, request).commit, "its number was answered: a late repeat aborts"
     check(world)
 
 
-def test_a_part_that_cannot_be_decides_to_abort_and_leaves_the_operation_open() -> None:
+def test_an_invalid_part_aborts_and_leaves_the_operation_open() -> None:
     world = World()
     make(world, b"f")
     step = Attach(parent=1, name=b"f", ino=9, kind=REG)
-    wish = TxnDecide(txid=TX, commit=True, session=SESSION, seq=2, answer=OpResult(), steps=(step,))
-    decided = world.one(0, wish)
+    request = TxnDecide(
+        txid=TX, commit=True, session=SESSION, seq=2, answer=OpResult(), steps=(step,)
+    )
+    decided = world.one(0, request)
     assert not decided.commit
     assert from_wire(decided.error).errno == errno.EEXIST
-    assert read.answer(world.kvs[0], SESSION, 2) is None, "its driver plans anew, or refuses it"
+    assert read.answer(world.kvs[0], SESSION, 2) is None, "the driver replans or refuses"
     stale = TxnDecide(
         txid=TY, commit=True, session=SESSION, seq=3, answer=OpResult(),
         steps=(Detach(parent=1, name=b"f", ino=9),),
@@ -293,13 +297,13 @@ def test_moving_a_directory_across_shards_and_back() -> None:
     world = World(2)
     far = remote_directory(world)
     near = make(world, b"near", DIR | 0o755)
-    there = (Attach(parent=far, name=b"n", ino=near, kind=DIR), Stay(ino=far, parent=1))
-    made = prepare(world, 1, *there)
+    remote = (Attach(parent=far, name=b"n", ino=near, kind=DIR), Stay(ino=far, parent=1))
+    prepared = prepare(world, 1, *remote)
     own = (Detach(parent=1, name=b"near", ino=near), Adjust(ino=near, parent=far), RenameLock())
     decided = world.one(0, TxnDecide(txid=TX, commit=True, steps=own))
     assert decided.commit
     assert [a and a.ino for a in decided.attrs] == [1, near, None]
-    attr = world.one(1, TxnFinish(txid=TX, commit=True, token=made.token)).attrs[0]
+    attr = world.one(1, TxnFinish(txid=TX, commit=True, token=prepared.token)).attrs[0]
     assert (attr.nlink, attr.size) == (3, 1)
     check(world)
     assert read.attr(world.kvs[0], near).parent == far

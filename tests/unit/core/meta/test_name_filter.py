@@ -1,4 +1,4 @@
-"""A filter of names forgets none, and takes few for others."""
+"""The name Bloom filter has no false negatives and few false positives."""
 
 from cfs.core.meta.name_filter import NameFilter
 

@@ -1,4 +1,4 @@
-"""The trash of a shard: what is removed stays with where it was, comes back, or goes for good."""
+"""A shard's trash: retention of deleted inodes, restoring and purging."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def make(world: World, parent: int, name: bytes, mode: int = REG | 0o644) -> int
     return world.op(Create(parent=parent, name=name, mode=mode, uid=1, gid=2))[0].ino
 
 
-def lying(world: World) -> list[tuple[int, int, bytes]]:
+def trash_entries(world: World) -> list[tuple[int, int, bytes]]:
     return [(t.ino, t.parent, t.name) for t in trash.listing(world.kvs[0], b"", 100)]
 
 
-def test_what_is_removed_lies_in_the_trash_with_where_it_was() -> None:
+def test_deleted_inodes_go_to_the_trash_with_their_former_location() -> None:
     world = World()
     world.one(0, SetTrash(keep_s=100))
     top = make(world, 1, b"top", DIR | 0o755)
@@ -32,31 +32,31 @@ def test_what_is_removed_lies_in_the_trash_with_where_it_was() -> None:
     assert world.op(Unlink(parent=top, name=b"f"))[0].nlink == 0
     world.op(Unlink(parent=top, name=b"g"))
     world.op(Rmdir(parent=1, name=b"top"))
-    assert lying(world) == [(file, top, b"f"), (top, 1, b"top")]
+    assert trash_entries(world) == [(file, top, b"f"), (top, 1, b"top")]
     assert read.orphans(world.kvs[0], 0, 10) == ()
     assert world.one(0, Reclaim(ino=file)).done
     assert read.attr(world.kvs[0], file).nlink == 0
     rows = inode_rows(world.kvs[0], InodePage()).rows
-    assert {row.ino for row in rows if row.orphan} == {file, top}, "fsck finds them noted"
+    assert {row.ino for row in rows if row.orphan} == {file, top}, "fsck sees their trash records"
     check(world)
     world.op(Link(ino=file, parent=1, name=b"back"))
-    assert lying(world) == [(top, 1, b"top")]
+    assert trash_entries(world) == [(top, 1, b"top")]
     assert read.attr(world.kvs[0], file).nlink == 1
     check(world)
 
 
-def test_what_is_replaced_or_never_had_a_name_does_not_come_there() -> None:
+def test_replaced_and_unnamed_files_bypass_the_trash() -> None:
     world = World()
     world.one(0, SetTrash(keep_s=100))
     make(world, 1, b"a"), make(world, 1, b"b")
     world.op(Rename(parent=1, name=b"a", new_parent=1, new_name=b"b"))
     world.op(MakeOrphan(parent=1, mode=REG | 0o600, uid=1, gid=1))
-    assert lying(world) == []
+    assert trash_entries(world) == []
     assert len(read.orphans(world.kvs[0], 0, 10)) == 2
     check(world)
 
 
-def test_the_trash_is_emptied_by_age_and_by_name() -> None:
+def test_the_trash_is_purged_by_age_and_by_inode() -> None:
     world = World()
     world.one(0, SetTrash(keep_s=3600))
     inos = []
@@ -69,7 +69,7 @@ def test_the_trash_is_emptied_by_age_and_by_name() -> None:
     before = trash.is_due(kv, stamps[1] + 3600 * 10**9 + 1)
     assert world.one(0, EmptyTrash(before_ns=before)).inos == tuple(inos[:2])
     assert world.one(0, EmptyTrash(inos=(inos[3], 999))).inos == (inos[3],)
-    assert [i for i, _, _ in lying(world)] == [inos[2]]
+    assert [i for i, _, _ in trash_entries(world)] == [inos[2]]
     assert set(read.orphans(kv, 0, 10)) == {inos[0], inos[1], inos[3]}
     assert world.one(0, Reclaim(ino=inos[0])).done
     with pytest.raises(FsError) as gone:
@@ -80,7 +80,7 @@ def test_the_trash_is_emptied_by_age_and_by_name() -> None:
     check(world)
 
 
-def test_a_part_of_a_transaction_throws_away_too() -> None:
+def test_a_transaction_also_moves_inodes_to_the_trash() -> None:
     world = World()
     world.one(0, SetTrash(keep_s=10))
     file = make(world, 1, b"f")
@@ -89,12 +89,12 @@ def test_a_part_of_a_transaction_throws_away_too() -> None:
         Detach(parent=1, name=b"f", ino=file),
     )
     assert world.one(0, TxnDecide(txid=b"t", commit=True, steps=steps)).commit
-    assert lying(world) == [(file, 1, b"f")]
+    assert trash_entries(world) == [(file, 1, b"f")]
     check(world)
 
 
 class MachineWithTrash(Machine):
-    """Links nothing that lies in the trash: that is what undeletes it, and the model has none."""
+    """A namespace model that never links trashed inodes, since it cannot model undelete."""
 
     def pick(self, *kinds: str) -> tree.Node:
         for _ in range(20):
@@ -105,15 +105,15 @@ class MachineWithTrash(Machine):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_names_behave_the_same_with_a_trash(seed: int) -> None:
+def test_the_namespace_behaves_the_same_with_the_trash_enabled(seed: int) -> None:
     machine = MachineWithTrash(seed, dirs=12)
     machine.world.one(0, SetTrash(keep_s=1))
     weights = {"create": 6, "unlink": 4, "rmdir": 3, "link": 4, "rename": 8, "write": 2,
                "reclaim": 1, "unnamed": 1}  # fmt: skip
     machine.run(400, weights)
-    while thrown := [t.ino for t in trash.listing(machine.kv, b"", 50)]:
-        machine.world.one(0, EmptyTrash(inos=tuple(thrown)))
-        for ino in thrown:
+    while inos := [t.ino for t in trash.listing(machine.kv, b"", 50)]:
+        machine.world.one(0, EmptyTrash(inos=tuple(inos)))
+        for ino in inos:
             while not machine.world.one(0, Reclaim(ino=ino)).done:
                 pass
     check(machine.world)

@@ -1,4 +1,4 @@
-"""The rule from segment to placement group never changes and is even."""
+"""The mapping from segments to placement groups is frozen and uniform."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a member of a placement group lacks, and where what lies elsewhere belongs."""
+"""Repair planning for missing and misplaced fragments."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_coded_fragment_belongs_to_its_position() -> None:
     assert lacking(longer, (1, 2, 3, 4), 3, 0, source_answers=False) == [], "an earlier profile"
 
 
-def test_copies_follow_the_source_or_are_made_while_too_few() -> None:
+def test_replicas_are_copied_from_the_source_or_rebuilt_if_too_few() -> None:
     copies = Copies(held=[(1, row(0, data=1)), (3, row(1, data=1))])
     assert lacking(copies, (9, 2, 3), 0, 1, source_answers=True) == [0]
     assert lacking(copies, (1, 9, 3), 1, 2, source_answers=True) == [], "the source has none"
@@ -34,7 +34,7 @@ def test_copies_follow_the_source_or_are_made_while_too_few() -> None:
     assert lacking(copies, (1, 9, 3), 1, 2, source_answers=False) == [], "there are enough"
 
 
-def test_a_strange_copy_is_proven_at_its_twin_or_a_new_holder() -> None:
+def test_a_misplaced_replica_is_verified_on_an_existing_or_new_holder() -> None:
     copies = Copies(held=[(1, row(0, data=1)), (3, row(1, data=1)), (7, row(0, data=1))])
     assert owner_of(copies, 0, (1, 2, 3), 7) == (1, 0)
     few = Copies(held=[(3, row(1, data=1)), (7, row(0, data=1))])
@@ -43,12 +43,12 @@ def test_a_strange_copy_is_proven_at_its_twin_or_a_new_holder() -> None:
     assert owner_of(enough, 5, (1, 2, 3), 7) == (1, 0)
 
 
-def test_what_cannot_be_rebuilt_is_told_before_anybody_is_asked() -> None:
+def test_unrecoverable_fragments_are_detected_from_the_listing() -> None:
     assert is_hopeless(Copies(held=[(2, row(1))]), 0)
     assert not is_hopeless(Copies(held=[(2, row(1))]), 1)
     assert not is_hopeless(Copies(held=[(2, row(1)), (3, row(2))]), 0)
 
 
-def test_a_request_names_exact_and_sound_holders_first() -> None:
+def test_a_fetch_prefers_exact_copies_and_healthy_disks() -> None:
     copies = Copies(held=[(3, row(2)), (1, row(0, sound=False)), (2, row(1)), (4, row(0))])
     assert fetch_of(copies, 0).holders == ((4, 0), (1, 0), (3, 2), (2, 1))

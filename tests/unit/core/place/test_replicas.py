@@ -56,7 +56,7 @@ def test_losing_a_host_moves_only_its_replicas(
     load = [sum(h.node_id in g.voters for g in after) for h in left]
     assert all(lost not in g.voters for g in after)
     assert max(load) - min(load) <= 1
-    # Only what it held moves, and at most a rounding's worth of others.
+    # Only the lost host's replicas move, plus a few for rounding.
     assert moved <= held + len(left)
 
 
@@ -72,7 +72,7 @@ def test_domains_are_distinct_where_enough_exist() -> None:
 def test_replicas_are_in_as_many_zones_then_racks_as_there_are(
     zones: int, racks: int, host_count: int, group_count: int
 ) -> None:
-    """Also when the domains become known after the groups were placed."""
+    """Replicas spread out even if the failure domains are set after placement."""
     paths = [f"z{n % zones}/r{n // zones % racks}/h{n}" for n in range(host_count)]
     hosts = [Host(node_id=n + 1, domain=path) for n, path in enumerate(paths)]
     groups = _start(group_count)
@@ -82,8 +82,8 @@ def test_replicas_are_in_as_many_zones_then_racks_as_there_are(
         held = [paths[v - 1].split("/") for v in group.voters]
         assert len({zone for zone, _, _ in held}) == min(len(held), len({p[:2] for p in paths}))
         if zones == 1:
-            there = {tuple(p.split("/")[:2]) for p in paths}
-            assert len({(zone, rack) for zone, rack, _ in held}) == min(len(held), len(there))
+            all_racks = {tuple(p.split("/")[:2]) for p in paths}
+            assert len({(zone, rack) for zone, rack, _ in held}) == min(len(held), len(all_racks))
     assert replicas.plan(groups, hosts) == []
 
 

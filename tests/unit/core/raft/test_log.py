@@ -1,4 +1,4 @@
-"""The log window against a plain list, and where two logs may agree."""
+"""The in-memory Raft log: compaction, truncation, batching and conflict hints."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ _TERMS = st.lists(st.integers(1, 4), min_size=1, max_size=8).map(sorted)
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(_TERMS, _TERMS)
 def test_hints_find_the_common_prefix_in_few_rounds(left, right):
-    """A leader and a follower that exchange hints as the machine does end where they agree.
+    """Exchanging rejection hints leads a leader and a follower to their common prefix.
 
     The logs share a prefix; behind it the terms differ, as log matching guarantees.
     """

@@ -1,4 +1,4 @@
-"""Promises of one machine to its host that a cluster under chance would show only rarely."""
+"""Guarantees of a single Raft machine that randomised cluster tests rarely exercise."""
 
 from __future__ import annotations
 
@@ -76,15 +76,15 @@ def test_own_vote_counts_only_once_durable():
     assert _sent(effects, m.Append), "the empty entry goes out at once"
 
 
-def test_a_pause_of_the_host_is_not_its_peers_silence():
-    """All nodes on one machine that is suspended, or overloaded, go on as they were."""
+def test_a_host_pause_does_not_count_as_silence_from_peers():
+    """Nodes on a suspended or overloaded machine keep their roles when it resumes."""
     pause = 60_000
     leader, follower = _machine(), _machine(2)
     _elect(leader)
     leader.step(m.Tick(now_ms=10_050 + pause, missed_ms=pause))
     assert leader.role == "leader"
     leader.step(m.Tick(now_ms=10_050 + pause + 2000))
-    assert leader.role != "leader", "now it has listened, and heard nobody"
+    assert leader.role != "leader", "a real timeout has now passed without replies"
     follower.step(m.Tick(now_ms=0))
     assert not _sent(follower.step(m.Tick(now_ms=50 + pause, missed_ms=pause)), m.PreVote)
     assert _sent(follower.step(m.Tick(now_ms=50 + pause + 2000)), m.PreVote)
@@ -138,7 +138,7 @@ def test_follower_acknowledges_and_applies_only_what_is_durable():
     assert [e.index for e in _of(effects, m.Apply)[0].entries] == [1, 2, 3]
 
 
-def test_a_save_of_entries_cut_since_does_not_count():
+def test_a_save_of_entries_truncated_since_does_not_count():
     machine = _machine(2)
     first = _of(machine.step(_append((0, 0), _command(1, 1), _command(2, 1))), m.Save)[0]
     second = _of(machine.step(_append((1, 1), _command(2, 2), term=2)), m.Save)[0]
@@ -150,22 +150,22 @@ def test_a_save_of_entries_cut_since_does_not_count():
 
 
 def test_votes_once_a_term_also_after_a_restart():
-    def ask(machine: Machine, sender: int):
+    def request_vote(machine: Machine, sender: int):
         vote = m.Vote(group=7, sender=sender, receiver=1, term=4, last_index=0, last_term=0)
         effects = machine.step_many([m.Tick(now_ms=9000), _got(vote)])
         return effects, _sent(effects, m.VoteReply)[0]
 
     machine = _machine()
     machine.step(m.Tick(now_ms=0))
-    effects, reply = ask(machine, 2)
+    effects, reply = request_vote(machine, 2)
     assert reply.message.granted
     assert reply.after_save
     saved = _of(effects, m.Save)[0].state
     assert (saved.term, saved.vote) == (4, 2)
     machine = _machine(state=saved)
     machine.step(m.Tick(now_ms=0))
-    assert not ask(machine, 3)[1].message.granted
-    assert ask(machine, 2)[1].message.granted
+    assert not request_vote(machine, 3)[1].message.granted
+    assert request_vote(machine, 2)[1].message.granted
 
 
 def test_a_restart_keeps_the_promise_of_the_lease():
@@ -177,7 +177,7 @@ def test_a_restart_keeps_the_promise_of_the_lease():
     assert _sent(machine.step(_got(forced)), m.VoteReply)[0].message.granted
 
 
-def test_heard_while_the_clock_stood_still_counts_from_the_next_tick():
+def test_leader_contact_during_a_stall_counts_from_the_next_tick():
     machine = _machine(2)
     machine.step(m.Tick(now_ms=0))
     machine.step(m.Tick(now_ms=5000))
@@ -197,13 +197,13 @@ def test_an_empty_configuration_waits():
     assert m.ConfigChanged(config=THREE) in effects
     assert machine.role == "follower"
     machine.step(_append((0, 0), _command(1, 2), term=2))
-    assert machine.config == m.Config(), "the truncated configuration is out of force"
+    assert machine.config == m.Config(), "the truncated configuration no longer applies"
 
 
-def test_a_doubt_ends_with_a_commit_of_the_present_term():
+def test_recovery_ends_with_a_commit_in_the_current_term():
     machine = _machine(2, entries=[_command(1, 1)], doubtful=True, state=m.HardState(term=1))
     leap = machine.term
-    assert leap > 1 + (1 << 20), "beyond every term the tail can have told of"
+    assert leap > 1 + (1 << 20), "beyond every term that the lost tail can have contained"
     old = _sent(machine.step(_append((1, 1), _command(2, 1), commit=2)), m.AppendReply)[0].message
     assert (old.rejected, old.term) == (True, leap), "its leader counts what was lost"
     machine.step(_append((1, 1), _command(2, 1), term=leap + 1, commit=1))
@@ -215,7 +215,7 @@ def test_a_doubt_ends_with_a_commit_of_the_present_term():
     assert not machine.doubtful
 
 
-def _ask(*nodes: int, pre: bool, term: int, doubtful: bool = False, granted: bool = True):
+def _vote_replies(*nodes: int, pre: bool, term: int, doubtful: bool = False, granted: bool = True):
     kind = m.PreVoteReply if pre else m.VoteReply
     address = {"group": 7, "receiver": 1, "term": term, "granted": granted, "doubtful": doubtful}
     return [_got(kind(sender=node, **address)) for node in nodes]
@@ -226,7 +226,7 @@ FIVE = m.Config(voters=(1, 2, 3, 4, 5))
 
 @pytest.mark.parametrize("own_doubt", [False, True])
 @pytest.mark.parametrize("outgoing", [(), (1, 6, 7)])
-def test_with_a_doubtful_grant_every_voter_is_needed(own_doubt, outgoing):
+def test_a_grant_from_a_recovering_replica_requires_every_voter(own_doubt, outgoing):
     config = m.Config(voters=FIVE.voters, outgoing=outgoing)
     machine = _machine(config=config, doubtful=own_doubt)
     machine.step(m.Tick(now_ms=0))
@@ -234,12 +234,14 @@ def test_with_a_doubtful_grant_every_voter_is_needed(own_doubt, outgoing):
     everyone = sorted({*FIVE.voters, *outgoing} - {1})
     for pre in (True, False):
         term = machine.term + pre
-        machine.step_many(_ask(2, 3, pre=pre, term=term, doubtful=True))
-        machine.step_many(_ask(*everyone[2:-1], pre=pre, term=term, doubtful=not own_doubt))
+        machine.step_many(_vote_replies(2, 3, pre=pre, term=term, doubtful=True))
+        machine.step_many(
+            _vote_replies(*everyone[2:-1], pre=pre, term=term, doubtful=not own_doubt)
+        )
         machine.step(m.Saved(number=machine.term))
         assert machine.waits_for == (everyone[-1],)
         assert machine.role == "candidate"
-        effects = machine.step_many(_ask(everyone[-1], pre=pre, term=term, doubtful=True))
+        effects = machine.step_many(_vote_replies(everyone[-1], pre=pre, term=term, doubtful=True))
     machine.step(m.Saved(number=2))
     assert not effects or machine.role == "leader"
     assert machine.doubtful == own_doubt, "until it commits"
@@ -266,26 +268,26 @@ def test_a_deposed_leader_was_not_silent():
     beat = m.BeatReply(group=7, sender=2, receiver=1, term=3, round=1)
     machine.step(_got(beat))
     assert machine.role == "follower"
-    ask = {"group": 7, "sender": 2, "receiver": 1, "term": 4, "last_index": 9, "last_term": 3}
+    request = {"group": 7, "sender": 2, "receiver": 1, "term": 4, "last_index": 9, "last_term": 3}
     machine.step(m.Tick(now_ms=10_500))
-    reply = _sent(machine.step(_got(m.Vote(**ask))), m.VoteReply)[0].message
+    reply = _sent(machine.step(_got(m.Vote(**request))), m.VoteReply)[0].message
     assert (reply.granted, reply.silent_ms) == (True, 100)
 
 
-def test_sure_grants_need_a_quorum_only_and_one_refusal_ends_unanimity():
+def test_intact_grants_need_only_a_quorum_and_one_refusal_ends_unanimity():
     machine = _machine(config=FIVE, doubtful=True)
     machine.step(m.Tick(now_ms=0))
     machine.step(m.Tick(now_ms=4000))
     term = machine.term + 1
-    refused = _ask(2, pre=True, term=machine.term, granted=False)
+    refused = _vote_replies(2, pre=True, term=machine.term, granted=False)
     machine.step_many(refused)
     assert machine.role == "candidate"
-    machine.step_many(_ask(3, pre=True, term=term, doubtful=True))
-    assert machine.role == "follower", "three sure grants are out of reach"
+    machine.step_many(_vote_replies(3, pre=True, term=term, doubtful=True))
+    assert machine.role == "follower", "three intact grants are no longer possible"
     machine.step(m.Saved(number=1))
     machine.step(m.Tick(now_ms=20_000))
-    machine.step_many(_ask(2, 3, 4, pre=True, term=term))
-    assert machine.term == term, "three sure ones were enough, its own apart"
+    machine.step_many(_vote_replies(2, 3, 4, pre=True, term=term))
+    assert machine.term == term, "three intact grants suffice without its own"
 
 
 def test_a_snapshot_keeps_entries_that_agree_with_it():
@@ -408,7 +410,7 @@ def test_a_follower_commits_only_what_the_append_covered():
 
 
 def _leading(**changes) -> Machine:
-    """Give a leader of nodes 1, 2, 3 whose empty entry, index 1, is committed everywhere."""
+    """Return a leader of nodes 1, 2 and 3 whose empty entry at index 1 is committed."""
     machine = _machine(**changes)
     _elect(machine)
     address = {"group": 7, "receiver": 1, "term": 1}
@@ -507,23 +509,23 @@ def test_beats_never_commit_past_the_match():
     assert {s.message.receiver: s.message.commit for s in beats} == {2: 2, 3: 1}
 
 
-def test_a_leader_of_an_earlier_term_is_told():
+def test_a_leader_of_an_earlier_term_is_rejected():
     machine = _machine(2, state=m.HardState(term=5))
     reply = _sent(machine.step(_append((0, 0), term=3)), m.AppendReply)[0].message
     assert (reply.term, reply.rejected) == (5, True)
 
 
-def test_after_a_lost_tail_votes_say_so():
+def test_votes_after_a_lost_tail_are_marked():
     machine = _machine(2, doubtful=True)
     machine.step(m.Tick(now_ms=0))
-    ask = {"group": 7, "sender": 3, "receiver": 2, "last_index": 9, "last_term": 3}
-    early = _got(m.Vote(**ask, term=machine.term - 1, transfer=True))
+    request = {"group": 7, "sender": 3, "receiver": 2, "last_index": 9, "last_term": 3}
+    early = _got(m.Vote(**request, term=machine.term - 1, transfer=True))
     assert not _sent(machine.step(early), m.VoteReply)[0].message.granted
-    ask["term"] = machine.term + 1
-    effects = machine.step_many([m.Tick(now_ms=1100), _got(m.PreVote(**ask))])
+    request["term"] = machine.term + 1
+    effects = machine.step_many([m.Tick(now_ms=1100), _got(m.PreVote(**request))])
     reply = _sent(effects, m.PreVoteReply)[0].message
     assert (reply.granted, reply.doubtful) == (True, True)
-    reply = _sent(machine.step(_got(m.Vote(**ask))), m.VoteReply)[0]
+    reply = _sent(machine.step(_got(m.Vote(**request))), m.VoteReply)[0]
     assert (reply.message.granted, reply.message.doubtful, reply.after_save) == (True, True, True)
 
 

@@ -1,4 +1,4 @@
-"""How a peer is fed: probing, the bounds of the pipeline, losses, snapshots."""
+"""Replication to one Raft peer: probing, pipeline limits, losses and snapshots."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_only_the_first_rejection_of_a_lost_pipeline_counts():
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 11)
     progress.sent(14, 40)
     progress.rejected(10)
-    assert progress.probing, "the probe under way stands"
+    assert progress.probing, "the probe in flight is still valid"
     progress.accepted(14)
     assert (progress.state, progress.match_index) == (ProgressState.REPLICATE, 14)
 
@@ -78,7 +78,7 @@ def test_snapshot_state_sends_nothing_until_the_stream_ended():
     assert progress.state is ProgressState.SNAPSHOT
     progress.snapshot_ended(ok=True)
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 21)
-    assert not progress.may_send(9, 1000), "the peer's word, or two heartbeats, come first"
+    assert not progress.may_send(9, 1000), "a reply or two heartbeats must come first"
     progress.accepted(25)
     assert (progress.state, progress.next_index) == (ProgressState.REPLICATE, 26)
 

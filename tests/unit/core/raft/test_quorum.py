@@ -1,4 +1,4 @@
-"""Majorities against a brute-force reading of their definition."""
+"""Quorum arithmetic, compared with a brute-force implementation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Moves of the members of placement groups: begun, switched, turned, ended; nodes that leave."""
+"""Moves of placement group members (start, switch, reverse, end) and node removal."""
 
 from __future__ import annotations
 
@@ -44,28 +44,28 @@ def placed(count: int) -> tuple[Root, list[int]]:
 def test_a_move_goes_through_its_states_and_the_map_shows_them() -> None:
     root, nodes = placed(4)
     root.do(c.BeginMoves(moves=(c.Replacement(1, nodes[0], nodes[3]),)))
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.placement[1] == tuple(nodes[:3])
-    assert [(m.group, m.source, m.target, m.switched) for m in known.moves] == [
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.placement[1] == tuple(nodes[:3])
+    assert [(m.group, m.source, m.target, m.switched) for m in cluster_map.moves] == [
         (1, nodes[0], nodes[3], False)
     ]
     epoch = root.do(c.SwitchMoves(groups=(1,)))
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.epoch == epoch
-    assert known.placement[1] == (nodes[3], nodes[1], nodes[2])
-    assert known.moves[0].switched
-    assert known.list_epochs[1] == epoch > known.list_epochs[0]
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.epoch == epoch
+    assert cluster_map.placement[1] == (nodes[3], nodes[1], nodes[2])
+    assert cluster_map.moves[0].switched
+    assert cluster_map.list_epochs[1] == epoch > cluster_map.list_epochs[0]
     assert root.do(c.SwitchMoves(groups=(1,))) == epoch, "again changes nothing"
     assert root.do(c.EndMoves(groups=(1,))) == 1
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.moves == ()
-    assert known.list_epochs[1] == epoch
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.moves == ()
+    assert cluster_map.list_epochs[1] == epoch
 
 
-def test_one_move_a_group_and_only_to_a_node_that_fits() -> None:
+def test_one_move_per_group_and_only_to_an_eligible_node() -> None:
     root, nodes = placed(4)
     twin = admit(root, "twin", domain="s2")
     root.do(c.BeginMoves(moves=(c.Replacement(0, nodes[0], nodes[3]),)))
@@ -79,20 +79,20 @@ def test_one_move_a_group_and_only_to_a_node_that_fits() -> None:
     root.refuses(c.BeginMoves(moves=(c.Replacement(2, nodes[0], nodes[3]),)), Retryable)
 
 
-def test_a_move_whose_target_is_gone_turns_back() -> None:
+def test_a_move_whose_target_is_lost_is_reversed() -> None:
     root, nodes = placed(4)
     root.do(c.BeginMoves(moves=(c.Replacement(2, nodes[0], nodes[3]),)))
     root.refuses(c.TurnMoves(groups=(2,)), Refused)
     root.do(c.SwitchMoves(groups=(2,)))
     root.do(c.TurnMoves(groups=(2,)))
-    known = read_map(root.kv)
-    assert known is not None
-    move = known.moves[0]
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    move = cluster_map.moves[0]
     assert (move.source, move.target, move.switched) == (nodes[3], nodes[0], False)
     root.do(c.SwitchMoves(groups=(2,)))
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.placement[2] == tuple(nodes[:3])
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.placement[2] == tuple(nodes[:3])
 
 
 def test_a_list_too_long_for_the_profile_loses_its_last_member() -> None:
@@ -102,39 +102,41 @@ def test_a_list_too_long_for_the_profile_loses_its_last_member() -> None:
     root.do(c.CutLists(groups=(0, 1)))
     root.refuses(c.CutLists(groups=(0,)), Retryable)
     root.refuses(c.BeginMoves(moves=(c.Replacement(0, nodes[0], nodes[3]),)), Retryable)
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.placement[0] == tuple(nodes[:2])
-    assert known.list_epochs[0] == known.epoch, "writers by the longer list are refused"
-    assert [(m.source, m.target, m.switched) for m in known.moves] == [(nodes[2], 0, True)] * 2
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.placement[0] == tuple(nodes[:2])
+    assert cluster_map.list_epochs[0] == cluster_map.epoch, "writers by the longer list are refused"
+    assert [(m.source, m.target, m.switched) for m in cluster_map.moves] == [
+        (nodes[2], 0, True)
+    ] * 2
     root.refuses(c.RemoveNode(node_id=nodes[2]), Refused)
     root.do(c.TurnMoves(groups=(1,)))
     root.do(c.EndMoves(groups=(0,)))
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.moves == ()
-    assert [len(members) for members in known.placement] == [2, 3, 3, 3]
-    assert known.list_epochs[1] == known.epoch - 1
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.moves == ()
+    assert [len(members) for members in cluster_map.placement] == [2, 3, 3, 3]
+    assert cluster_map.list_epochs[1] == cluster_map.epoch - 1
 
 
-def test_who_may_still_hold_fragments_is_remembered() -> None:
+def test_nodes_with_possibly_misplaced_fragments_are_recorded() -> None:
     root, nodes = placed(4)
     root.do(c.BeginMoves(moves=(c.Replacement(0, nodes[0], nodes[3]),)))
     root.do(c.SwitchMoves(groups=(0,)))
     root.do(c.EndMoves(groups=(0,), unproven=(0,)))
 
     def stray(node: int) -> bool:
-        found = records.get(
+        record = records.get(
             root.kv, records.NodeRecord, records.number_key(records.NODE_PREFIX, node)
         )
-        assert found is not None
-        return found.stray
+        assert record is not None
+        return record.stray
 
     assert stray(nodes[0])
     root.do(c.Tidied(node_id=nodes[0]))
     assert not stray(nodes[0])
     root.do(c.SetStates(changes=(c.StateChange(nodes[1], NodeState.IN, NodeState.OUT, False),)))
-    assert stray(nodes[1]), "a node that was out holds what is others' when it comes back"
+    assert stray(nodes[1]), "a node that was out may return with misplaced fragments"
 
 
 def test_a_node_leaves_only_when_it_holds_nothing() -> None:
@@ -152,24 +154,26 @@ def test_a_node_leaves_only_when_it_holds_nothing() -> None:
         root.do(c.SetStates(changes=(c.StateChange(node, was, NodeState.DOWN, False),)))
     root.refuses(c.RemoveNode(node_id=nodes[1]), Refused)
     root.do(c.RemoveNode(node_id=nodes[0]))  # drained, then switched off
-    known = read_map(root.kv)
-    assert known is not None
-    assert known.node(nodes[0]) is None
-    assert known.revoked
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert cluster_map.node(nodes[0]) is None
+    assert cluster_map.revoked
 
 
-def test_a_profile_needs_its_domains_and_marks_what_is_stored_as_old() -> None:
+def test_a_profile_change_needs_enough_domains_and_marks_existing_data_degraded() -> None:
     root, nodes = placed(4)
     root.refuses(c.SetProfile(profile=Profile(4, 2)), Refused)
     root.do(c.SetProfile(profile=Profile(3, 1)))
-    known = read_map(root.kv)
-    assert known is not None
-    assert set(known.list_epochs) == {known.epoch}, "no write by the profile of before"
+    cluster_map = read_map(root.kv)
+    assert cluster_map is not None
+    assert set(cluster_map.list_epochs) == {cluster_map.epoch}, (
+        "writes under the old profile are fenced"
+    )
     since = degraded_since(root.kv)
     assert since
     root.do(c.SetStates(changes=(c.StateChange(nodes[3], NodeState.IN, NodeState.DOWN, False),)))
     root.do(c.Whole(epoch=since))
-    assert degraded_since(root.kv) > since, "it became untrue meanwhile"
+    assert degraded_since(root.kv) > since, "the cluster degraded again meanwhile"
     root.do(c.Whole(epoch=degraded_since(root.kv)))
     assert degraded_since(root.kv) == 0
 

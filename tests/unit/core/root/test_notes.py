@@ -1,4 +1,4 @@
-"""Findings and events: bounded, named once, and following from what took effect."""
+"""Scrub findings and cluster events: deduplication, size limits and derived events."""
 
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.api.scrub import Finding
@@ -12,7 +12,7 @@ NODE = Node(
 )
 
 
-def made():
+def new_cluster():
     """A root group with a cluster in it."""
     store = MemoryStore()
     apply(
@@ -27,33 +27,33 @@ def made():
 
 
 def apply(store, command):
-    """Apply a command; give its number."""
+    """Apply a command and return its value."""
     return RootMachine().apply(store, 1, commands.encode(command)).unwrap()
 
 
 def note(store, *keys, at, repaired=False, kind="fragment", where="s1 disk"):
-    """Note findings of these keys."""
-    found = tuple(
+    """Record findings with these keys."""
+    batch = tuple(
         Finding(kind=kind, key=key, where=where, detail="bad", repaired=repaired) for key in keys
     )
-    return apply(store, commands.NoteFindings(findings=found, now_ms=at))
+    return apply(store, commands.NoteFindings(findings=batch, now_ms=at))
 
 
-def test_a_finding_is_named_once_and_begins_anew_after_a_repair():
-    store = made()
+def test_a_finding_is_deduplicated_and_reopens_after_a_repair():
+    store = new_cluster()
     assert note(store, "a", at=10) == 1
     assert note(store, "a", at=20) == 0
-    (found,) = findings.read_findings(store)
-    assert (found.since_ms, found.seen_ms, found.count) == (10, 20, 2)
+    (finding,) = findings.read_findings(store)
+    assert (finding.since_ms, finding.seen_ms, finding.count) == (10, 20, 2)
     note(store, "a", at=30, repaired=True)
     assert findings.read_findings(store)[0].state == FindingState.REPAIRED
     note(store, "a", at=40)
-    (found,) = findings.read_findings(store)
-    assert (found.since_ms, found.state) == (40, FindingState.OPEN)
+    (finding,) = findings.read_findings(store)
+    assert (finding.since_ms, finding.state) == (40, FindingState.OPEN)
 
 
-def test_what_a_whole_look_does_not_find_again_is_gone():
-    store = made()
+def test_a_complete_check_closes_findings_that_it_does_not_reproduce():
+    store = new_cluster()
     note(store, "a", "b", at=10)
     note(store, "c", at=10, kind="replica")
     note(store, "d", at=10, where="s2 disk")
@@ -66,7 +66,7 @@ def test_what_a_whole_look_does_not_find_again_is_gone():
 
 
 def test_findings_are_bounded_and_closed_ones_go_first():
-    store = made()
+    store = new_cluster()
     note(store, "old", at=1, repaired=True)
     for start in range(0, findings.KEPT_MAX + 100, 100):
         note(store, *(f"k{n:05}" for n in range(start, start + 100)), at=5 + start)
@@ -76,18 +76,18 @@ def test_findings_are_bounded_and_closed_ones_go_first():
     assert findings.overflow(store) == 100
 
 
-def test_events_follow_from_what_took_effect_and_are_bounded():
-    store = made()
+def test_events_derive_from_successful_commands_and_are_limited():
+    store = new_cluster()
     change = commands.StateChange(1, "in", "draining")
     apply(store, commands.SetStates(changes=(change,), now_ms=77))
     refused = RootMachine().apply(
         store, 1, commands.encode(commands.SetStates(changes=(change,), now_ms=78))
     )
     assert refused.error is not None
-    told = events.read_events(store, 0, 100)
-    assert [e.number for e in told] == list(range(1, len(told) + 1))
-    assert told[-1].text == "m1: in -> draining"
-    assert [told[0].at_ms, told[-1].at_ms] == [1, 77], "the first: when the cluster was made"
+    logged = events.read_events(store, 0, 100)
+    assert [e.number for e in logged] == list(range(1, len(logged) + 1))
+    assert logged[-1].text == "m1: in -> draining"
+    assert [logged[0].at_ms, logged[-1].at_ms] == [1, 77], "the first: when the cluster was made"
     for number in range(events.KEPT_MAX + 5):
         apply(store, commands.NoteEvent(kind="leader", text=str(number), now_ms=number))
     kept = events.read_events(store, 0, 10**6)

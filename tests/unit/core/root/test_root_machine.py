@@ -1,4 +1,4 @@
-"""The root machine: numbers given once, tokens used once, placement that only grows under data."""
+"""The root state machine: unique ids, single-use tokens and append-only placement."""
 
 from __future__ import annotations
 
@@ -63,16 +63,16 @@ class Root:
 
     @property
     def map(self) -> ClusterMap:
-        found = read_map(self.kv)
-        assert found is not None
-        return found
+        cluster_map = read_map(self.kv)
+        assert cluster_map is not None
+        return cluster_map
 
     @property
     def placement_epoch(self) -> int:
         return records.get_counters(self.kv).placement_epoch
 
 
-def made() -> Root:
+def new_cluster() -> Root:
     root = Root()
     root.do(CREATE)
     return root
@@ -91,14 +91,14 @@ def admit(root: Root, number: int, role: str = "storage", **fields: object) -> c
     return c.Admit(**(values | fields))  # type: ignore[arg-type]
 
 
-def test_nothing_works_before_the_cluster_is_made() -> None:
+def test_commands_are_refused_before_the_cluster_is_created() -> None:
     root = Root()
     assert read_map(root.kv) is None
     root.refuses(c.IssueSessions(), Refused)
 
 
 def test_creation_happens_once() -> None:
-    root = made()
+    root = new_cluster()
     assert root.do(CREATE) == 1
     assert root.map.groups == tuple(ShardPlacement(group=g, voters=(1,)) for g in range(3))
     assert root.map.placement == ((),) * 4
@@ -110,13 +110,13 @@ def test_creation_happens_once() -> None:
 
 @pytest.mark.parametrize("entry", [b"", b"\xff", b"\x01\x93\x01", b"\x01\x92\xa5admit\x01"])
 def test_an_entry_that_cannot_be_read_stops_the_replica(entry: bytes) -> None:
-    root = made()
+    root = new_cluster()
     with pytest.raises(Newer, match=r"entry 9 .* install the release"):
         root.machine.apply(root.kv, 9, entry)
 
 
-def test_a_level_only_rises_and_costs_nothing_before() -> None:
-    root = made()
+def test_the_feature_level_only_rises_and_is_not_stored_at_its_default() -> None:
+    root = new_cluster()
     first = root.kv.get(records.COUNTERS_KEY)
     assert root.map.level == 1
     assert first is not None
@@ -126,8 +126,8 @@ def test_a_level_only_rises_and_costs_nothing_before() -> None:
     assert (root.map.level, root.map.epoch) == (2, epoch + 2)
 
 
-def test_sessions_are_never_given_twice() -> None:
-    root = made()
+def test_session_ids_are_never_reused() -> None:
+    root = new_cluster()
     epoch = root.map.epoch
     given = [root.do(c.IssueSessions()), root.do(c.IssueSessions(count=10)),
              root.do(c.IssueSessions())]  # fmt: skip
@@ -137,7 +137,7 @@ def test_sessions_are_never_given_twice() -> None:
 
 
 def test_token_enrols_one_key_for_its_role_in_time() -> None:
-    root = made()
+    root = new_cluster()
     command = admit(root, 1)
     late = {f: getattr(command, f) for f in command.__struct_fields__}
     root.refuses(c.Admit(**(late | {"now_ms": 101})), Refused)
@@ -157,13 +157,13 @@ def test_token_enrols_one_key_for_its_role_in_time() -> None:
 
 
 def test_clients_get_no_node() -> None:
-    root = made()
+    root = new_cluster()
     assert root.do(admit(root, 1, "client")) == 0
     assert len(root.map.nodes) == 1
 
 
 def test_revoked_token_is_useless() -> None:
-    root = made()
+    root = new_cluster()
     command = admit(root, 1)
     root.do(c.RevokeToken(token_id=b"t1"))
     root.refuses(command, Refused)
@@ -171,7 +171,7 @@ def test_revoked_token_is_useless() -> None:
 
 
 def test_revoked_certificates_show_in_the_map() -> None:
-    root = made()
+    root = new_cluster()
     root.do(admit(root, 1, "client"))
     assert root.do(c.RevokeCertificates(serials=(201,))) == 1
     assert root.do(c.RevokeCertificates(serials=(201,))) == 0
@@ -183,8 +183,8 @@ def test_revoked_certificates_show_in_the_map() -> None:
     assert root.map.revoked == ()
 
 
-def test_states_change_by_comparison_and_down_remembers() -> None:
-    root = made()
+def test_state_changes_compare_the_old_state_and_keep_the_settled_one() -> None:
+    root = new_cluster()
     root.do(admit(root, 1))
     root.do(c.SetStates(changes=(c.StateChange(2, "joining", "in"),)))
     root.refuses(c.SetStates(changes=(c.StateChange(2, "joining", "in"),)), Retryable)
@@ -197,7 +197,7 @@ def test_states_change_by_comparison_and_down_remembers() -> None:
 
 
 def test_placement_is_free_until_a_session_then_only_grows() -> None:
-    root = made()
+    root = new_cluster()
     for number in (1, 2, 3, 4):
         root.do(admit(root, number))
     place = lambda members: c.Place(  # noqa: E731
@@ -221,7 +221,7 @@ def test_placement_is_free_until_a_session_then_only_grows() -> None:
 
 
 def test_groups_are_held_by_meta_nodes() -> None:
-    root = made()
+    root = new_cluster()
     root.do(admit(root, 1, "meta"))
     root.do(admit(root, 2))
     plan = lambda *voters: c.PlaceGroups(  # noqa: E731
@@ -235,7 +235,7 @@ def test_groups_are_held_by_meta_nodes() -> None:
 
 
 def test_keys_count_up() -> None:
-    root = made()
+    root = new_cluster()
     root.refuses(c.AddVolumeKey(version=3, blob=b"x"), Retryable)
     root.do(c.AddVolumeKey(version=2, blob=b"key2"))
     assert root.map.key_version == 2
@@ -244,8 +244,8 @@ def test_keys_count_up() -> None:
         read_secret(root.kv, "none")
 
 
-def test_the_authority_changes_only_when_every_node_follows() -> None:
-    root = made()
+def test_the_ca_rotates_only_after_every_node_has_renewed() -> None:
+    root = new_cluster()
     root.do(admit(root, 1))
     step = c.RotateAuthority(version=0, blob=b"old", ca_bundle=b"both", next_blob=b"new")
     assert root.do(step) == 1
@@ -268,7 +268,7 @@ SEGMENT = b"s" * 16
 
 
 def test_round_moves_only_forward() -> None:
-    root = made()
+    root = new_cluster()
     first = root.do(c.OpenRound(segments=(SEGMENT,)))
     root.refuses(c.CloseRound(number=first), Refused)
     root.refuses(c.RoundDeleted(number=first, nodes=(2,)), Refused)
@@ -290,7 +290,7 @@ def test_round_moves_only_forward() -> None:
 
 
 def test_rounds_are_bounded() -> None:
-    root = made()
+    root = new_cluster()
     root.refuses(c.OpenRound(segments=()), Malformed)
     root.refuses(c.OpenRound(segments=(b"short",)), Malformed)
     for _ in range(OPEN_ROUNDS_MAX):
@@ -299,7 +299,7 @@ def test_rounds_are_bounded() -> None:
 
 
 def test_a_replica_that_meets_a_later_record_stops() -> None:
-    root = made()
+    root = new_cluster()
     root.kv.put(records.COUNTERS_KEY, b"\x09")
     with pytest.raises(Newer):
         root.apply(c.IssueSessions())

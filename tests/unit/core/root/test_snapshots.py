@@ -1,4 +1,4 @@
-"""Snapshots in the root group: epochs and names given once, schedules that keep their count."""
+"""Snapshots in the root group: unique epochs and names, schedules and retention."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.core.root.test_root_machine import CREATE, Root
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 
 
-def made() -> Root:
+def new_cluster() -> Root:
     root = Root()
     root.do(CREATE)
     return root
@@ -36,8 +36,8 @@ def names(root: Root) -> list[str]:
     return [s.name for s in snapshots.ready(root.kv)]
 
 
-def test_only_what_every_shard_marked_can_be_looked_at() -> None:
-    root = made()
+def test_a_snapshot_is_readable_only_after_every_shard_has_taken_it() -> None:
+    root = new_cluster()
     first = begin(root, "a")
     assert names(root) == []
     root.refuses(c.BeginSnapshot(name="a", scope=1, path="/", now_ms=2), Refused)
@@ -58,12 +58,12 @@ def test_only_what_every_shard_marked_can_be_looked_at() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "a\n", "x" * 129])
-def test_a_name_becomes_a_directory(name: str) -> None:
-    made().refuses(c.BeginSnapshot(name=name, scope=1, path="/", now_ms=1), Malformed)
+def test_a_name_must_be_a_valid_directory_name(name: str) -> None:
+    new_cluster().refuses(c.BeginSnapshot(name=name, scope=1, path="/", now_ms=1), Malformed)
 
 
-def test_epochs_that_are_there_together_differ_in_their_slots() -> None:
-    root = made()
+def test_coexisting_epochs_use_different_slots() -> None:
+    root = new_cluster()
     kept = take(root, "kept")
     for number in range(SLOTS + 5):
         epoch = take(root, f"n{number}")
@@ -72,8 +72,8 @@ def test_epochs_that_are_there_together_differ_in_their_slots() -> None:
         root.do(c.ForgetSnapshot(epoch=epoch))
 
 
-def test_a_schedule_takes_what_is_due_and_keeps_its_count() -> None:
-    root = made()
+def test_a_schedule_takes_due_snapshots_and_expires_old_ones() -> None:
+    root = new_cluster()
     root.refuses(c.SetSchedule(scope=5, path="/d", keep={"yearly": 1}), Malformed)
     root.refuses(c.SetSchedule(scope=5, path="/d", keep={"hourly": 0}), Malformed)
     root.do(c.SetSchedule(scope=5, path="/d", keep={"hourly": 3, "daily": 2}))
@@ -81,9 +81,9 @@ def test_a_schedule_takes_what_is_due_and_keeps_its_count() -> None:
     kept: dict[str, list[int]] = {}
     for hour in range(60):
         now_ms = 10 * DAY_MS + hour * HOUR_MS + 7
-        for one, period in snapshots.due(root.kv, now_ms):
-            tag = snapshots.tag(period, one.scope)
-            epoch = take(root, f"{tag} {hour}".replace("/", "-"), now_ms, scope=one.scope,
+        for plan, period in snapshots.due(root.kv, now_ms):
+            tag = snapshots.tag(period, plan.scope)
+            epoch = take(root, f"{tag} {hour}".replace("/", "-"), now_ms, scope=plan.scope,
                          schedule=tag)  # fmt: skip
             kept.setdefault(tag, []).append(epoch)
         assert snapshots.due(root.kv, now_ms + HOUR_MS // 2) == []
@@ -93,9 +93,9 @@ def test_a_schedule_takes_what_is_due_and_keeps_its_count() -> None:
     assert {tag: len(epochs) for tag, epochs in kept.items()} == {
         "hourly/5": 60, "daily/5": 3, "daily/1": 3,
     }  # fmt: skip
-    there = sorted(s.epoch for s in snapshots.ready(root.kv))
+    remaining = sorted(s.epoch for s in snapshots.ready(root.kv))
     wanted = kept["hourly/5"][-3:] + kept["daily/5"][-2:] + kept["daily/1"][-1:]
-    assert there == sorted(wanted)
+    assert remaining == sorted(wanted)
     root.do(c.SetSchedule(scope=5, path="/d", keep={}))
     assert [s.scope for s in snapshots.read_schedules(root.kv)] == [1]
     assert snapshots.due(root.kv, 10 * DAY_MS + 60 * HOUR_MS) == []
@@ -107,7 +107,7 @@ def take_local(root: Root, name: str, now_ms: int = 1, schedule: str = "") -> in
 
 
 def test_replication_neither_sends_nor_replaces_local_snapshots_and_schedules() -> None:
-    primary, secondary = made(), made()
+    primary, secondary = new_cluster(), new_cluster()
     take(primary, "monday")
     take_local(primary, "private")
     mine = take_local(secondary, "monday")
@@ -115,19 +115,19 @@ def test_replication_neither_sends_nor_replaces_local_snapshots_and_schedules() 
     forged = tuple((key, b"") for key, _ in secondary.kv.scan(b"L", b"N"))
     records = sites.shared(primary.kv) + forged
     secondary.do(c.Mirror(records=records, next_snapshot=2, quota_version=0, quota_base=0))
-    shown = {one.name: one.epoch for one in snapshots.visible(secondary.kv)}
+    shown = {snapshot.name: snapshot.epoch for snapshot in snapshots.visible(secondary.kv)}
     assert shown == {"monday@1": 1, "monday": mine}
     assert slot_of_epoch(mine) != slot_of_epoch(1)
     assert slot_of(seen_in(slot_of_epoch(mine), 77)) == slot_of_epoch(mine)
     assert of_present(seen_in(slot_of_epoch(mine), 77), 0) == 77
 
     secondary.do(c.Mirror(records=(), next_snapshot=2, quota_version=0, quota_base=0))
-    assert [one.epoch for one in snapshots.visible(secondary.kv)] == [mine]
+    assert [snapshot.epoch for snapshot in snapshots.visible(secondary.kv)] == [mine]
     assert len(snapshots.read_schedules(secondary.kv, local=True)) == 1
 
 
 def test_a_local_schedule_counts_and_expires_only_its_own_snapshots() -> None:
-    root = made()
+    root = new_cluster()
     root.do(c.SetLocalSchedule(scope=1, path="/", keep={"hourly": 2}))
     tag = snapshots.tag("hourly", 1)
     for hour in range(3):

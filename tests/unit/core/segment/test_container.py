@@ -1,4 +1,4 @@
-"""A segment names its own chunks; damage to it is noticed without keys."""
+"""A segment lists its own chunks, and damage to it is detected without keys."""
 
 import random
 
@@ -49,7 +49,7 @@ def test_every_flipped_bit_is_noticed() -> None:
             [container.extract(bad, row) for row in container.parse_table(bad)]
 
 
-def test_a_cut_segment_is_noticed() -> None:
+def test_a_truncated_segment_is_detected() -> None:
     segment, rows = container.build(_chunks(2))
     for end in range(len(segment)):
         with pytest.raises(Corrupt):

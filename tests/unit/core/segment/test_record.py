@@ -1,4 +1,4 @@
-"""The record format: its golden bytes, and that no damage passes."""
+"""The volume log record format: golden bytes and detection of damage."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_every_flipped_bit_of_a_header_is_noticed():
     assert decode_header(bytes(header), PLACE) == RECORD
 
 
-def test_a_record_counts_only_at_its_place():
+def test_a_record_is_valid_only_at_its_own_location():
     header = encode_header(RECORD, PLACE)
     for other in (
         place_of(b"e" * 16, 7, 8192),
@@ -79,7 +79,7 @@ def test_a_record_counts_only_at_its_place():
         assert decode_header(header, other) is None
 
 
-def test_a_cut_header_is_none():
+def test_a_truncated_header_is_invalid():
     header = encode_header(RECORD, PLACE)
     assert all(decode_header(header[:end], PLACE) is None for end in range(len(header)))
 
@@ -91,15 +91,15 @@ def test_the_largest_header_fits_one_aligned_read():
 @settings(deadline=None, max_examples=50)
 @given(length=st.integers(0, 5 * BLOCK_BYTES), seed=st.integers(0, 1000))
 def test_each_block_is_verified_alone(length: int, seed: int):
-    chance = random.Random(seed)
-    payload = chance.randbytes(length)
+    rng = random.Random(seed)
+    payload = rng.randbytes(length)
     crcs = checksum_blocks(payload)
     assert len(crcs) == 4 * -(-length // BLOCK_BYTES)
     for first in range(len(crcs) // 4):
         part = payload[first * BLOCK_BYTES : (first + 2) * BLOCK_BYTES]
         assert blocks_match(crcs, first, part)
         damaged = bytearray(part)
-        damaged[chance.randrange(len(part))] ^= 1 << chance.randrange(8)
+        damaged[rng.randrange(len(part))] ^= 1 << rng.randrange(8)
         assert not blocks_match(crcs, first, bytes(damaged))
 
 
