@@ -1,6 +1,6 @@
-"""Certificates that services show to programs from outside: of a file, or made by the cluster.
+"""HTTPS server certificates, loaded from a file or issued by the cluster's CA.
 
-Either changes while the service runs: each handshake takes the one of that moment.
+Both kinds can be replaced while the service runs. Each handshake uses the current certificate.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from cfs.net.ports import WallClock
 _LOG = structlog.get_logger()
 
 RENEW_S = 10 * 86_400
-"""A third of a certificate's life: the cluster may be out of reach for the rest of it."""
+"""Renewal interval: a third of a certificate's lifetime, leaving time for outages."""
 LOOK_S = 60.0
-"""A new authority counts from then on; so long is waited after a failure, too."""
+"""Interval for checking whether the CA has changed, and for retrying a failed renewal."""
 
 
 class FileCertificate:
-    """A certificate of the user's, read again when its file changes, as renewing tools do it."""
+    """An operator-supplied certificate, reloaded whenever its files change."""
 
     def __init__(self, certificate: Path, key: Path | None) -> None:
-        """Raise Malformed when the files give no certificate with its key."""
+        """Load the certificate and its private key. Raises Malformed if they are invalid."""
         self._files = (certificate,) if key is None else (certificate, key)
         self._seen = self._stamps()
         self._context = self._read()
 
     def context(self) -> ssl.SSLContext:
-        """Give what the next handshake uses; the one before while the files fit no more."""
+        """Return the TLS context for the next handshake; the last good one if a reload fails."""
         stamps = self._stamps()
         if stamps != self._seen:
             self._seen = stamps
@@ -44,15 +44,19 @@ class FileCertificate:
                 self._context = self._read()
                 _LOG.info("certificate_read", file=str(self._files[0]))
             except Malformed as error:
-                _LOG.error("certificate_not_read", error=str(error), advice="the old one is shown")
+                _LOG.error(
+                    "certificate_not_read",
+                    error=str(error),
+                    advice="the previous certificate stays in use",
+                )
         return self._context
 
     def _stamps(self) -> tuple[tuple[int, int], ...]:
         try:
-            found = [file.stat() for file in self._files]
+            stats = [file.stat() for file in self._files]
         except OSError:
             return ()
-        return tuple((one.st_mtime_ns, one.st_ino) for one in found)
+        return tuple((status.st_mtime_ns, status.st_ino) for status in stats)
 
     def _read(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -60,39 +64,43 @@ class FileCertificate:
             context.load_cert_chain(*self._files)
         except (OSError, ssl.SSLError) as error:
             raise Malformed(
-                f"{self._files[0]} gives no certificate with its key: {error.strerror or error}"
+                f"cannot load a certificate and its key from {self._files[0]}: "
+                f"{error.strerror or error}"
             ) from None
         return context
 
 
 class ClusterCertificate:
-    """A certificate that the cluster's authority makes for the names of this service."""
+    """A certificate that the cluster's CA issues for this service's host names."""
 
     def __init__(
-        self, names: Iterable[str], ask: Callable[[MakeWebCertificate], Awaitable[WebCertificate]],
-        authority: Callable[[], int], clock: WallClock,
-    ) -> None:  # fmt: skip
-        """Nothing is asked before `run`. `authority` tells which one the cluster has now."""
+        self,
+        names: Iterable[str],
+        issue: Callable[[MakeWebCertificate], Awaitable[WebCertificate]],
+        authority: Callable[[], int],
+        clock: WallClock,
+    ) -> None:
+        """Prepare certificate requests for `run`. `authority` identifies the current CA."""
         self._names = tuple(dict.fromkeys(names))
-        self._ask = ask
+        self._issue = issue
         self._authority = authority
         self._clock = clock
         self._renew_at_s = 0.0
-        self._made_by = 0
+        self._issuer = 0
         self._context: ssl.SSLContext | None = None
 
     def context(self) -> ssl.SSLContext:
-        """Give what the next handshake uses."""
+        """Return the TLS context for the next handshake."""
         assert self._context is not None, "`run` has not started"
         return self._context
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Get a certificate, then a new one in time; for ever. Raises what the first one raises."""
+        """Obtain a certificate and keep renewing it. Raises only if the first request fails."""
         await self._renew()
         task_status.started()
         while True:
             await trio.sleep(LOOK_S)
-            if self._now_s() < self._renew_at_s and self._made_by == self._authority():
+            if self._now_s() < self._renew_at_s and self._issuer == self._authority():
                 continue
             try:
                 await self._renew()
@@ -104,8 +112,8 @@ class ClusterCertificate:
 
     async def _renew(self) -> None:
         authority, key = self._authority(), new_key()
-        made = await self._ask(MakeWebCertificate(csr=make_request(key), names=self._names))
+        issued = await self._issue(MakeWebCertificate(csr=make_request(key), names=self._names))
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        show(context, key + made.certificate)
-        self._context, self._made_by = context, authority
+        show(context, key + issued.certificate)
+        self._context, self._issuer = context, authority
         self._renew_at_s = self._now_s() + RENEW_S

@@ -15,7 +15,7 @@ BACKGROUND = "CFS_BACKGROUND"
 
 
 def in_service() -> bool:
-    """Tell whether this process belongs to a service that takes notifications."""
+    """Return whether this process runs in a systemd service that accepts notifications."""
     return bool(os.environ.get(VARIABLE))
 
 
@@ -32,9 +32,9 @@ def notify_status(status: str) -> None:
 
 
 def name_successor(pid: int) -> None:
-    """Say that another process is the main one of the unit from now on.
+    """Notify systemd that another process is now the unit's main process.
 
-    Else systemd would take the end of this one for the end of the service, and unmount.
+    Otherwise systemd would treat this process's exit as the end of the service, and unmount.
     """
     _notify(f"MAINPID={pid}")
 

@@ -1,9 +1,10 @@
-"""What a client has not stored yet, told to commands on its machine: a socket in its directory.
+"""Reports a client's uncommitted changes to local commands through a Unix socket.
 
-Whoever unmounts can ask while the daemon stores, or waits for a cluster that does not answer, and
-can have it give up. That does not go through the mount: it may be gone, or hang.
+`cfs umount` can query the daemon while it flushes or waits for an unreachable cluster, and can make
+it discard the changes. The socket is in the client directory and bypasses the mount, which may be
+detached or hung.
 
-    command   one byte: `?` tell; `!` tell, then end without storing
+    command   one byte: `?` report; `!` report, then exit without storing
     daemon    `Unstored` in msgpack, then the end of the stream
 """
 
@@ -33,37 +34,41 @@ _LOG = structlog.get_logger()
 SOCKET = "unstored.sock"
 TELL, GIVE_UP = b"?", b"!"
 FILES_MAX = 1000
-"""That are named."""
+"""Maximum number of dirty files listed by path in a report."""
 NAMES_MAX = 200_000
-"""That are looked through for them."""
+"""Maximum number of cached directory entries searched for the paths of dirty files."""
 PROBE_S = 3.0
-"""How long the cluster may take to show that it answers."""
+"""Timeout for checking whether the cluster is reachable."""
 ANSWER_S = 15.0
-"""How long a command waits for the daemon, which may have much else to do."""
+"""How long a command waits for a reply from the mount daemon, which may be busy."""
 
 
 class Unstored(msgspec.Struct, frozen=True, kw_only=True):
-    """What would be lost if the client ended now."""
+    """The uncommitted changes that would be lost if the client exited now."""
 
     size: int = 0
-    """Bytes of files."""
+    """Bytes of dirty file data."""
     files: tuple[bytes, ...] = ()
-    """Their paths from the root of the mount, as far as they are known."""
+    """The paths of dirty files relative to the mount's root, where known."""
     count: int = 0
-    """Of files."""
+    """Number of files with dirty data."""
     changes: int = 0
-    """Files and directories with other changes that the cluster has not confirmed."""
+    """Number of other inodes with metadata changes that the cluster has not confirmed."""
     cause: str = ""
-    """Why the cluster cannot be reached; empty: it answers."""
+    """Why the cluster is unreachable; empty if it responds."""
     refused: bool = False
-    """It does not let this client in any more."""
+    """The cluster no longer admits this client."""
 
     def __bool__(self) -> bool:
         return bool(self.count or self.changes)
 
 
 def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unstored:
-    """Look at what a client holds; `root`: where paths begin; `failure`: of a call just made."""
+    """Summarise a client's uncommitted changes.
+
+    Paths are relative to `root`. `failure` is the error from a connectivity probe that was just
+    made.
+    """
     files = [file for file in client.ownership.files if file.unclean]
     sizes = [f.dirty.size + (f.flushing.size if f.flushing is not None else 0) for f in files]
     named = [file.ino for file in files[:FILES_MAX]]
@@ -82,23 +87,23 @@ def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unst
 
 
 def _paths(client: Client, root: int, wanted: set[int]) -> dict[int, bytes]:
-    """Find the paths of inodes in what is cached of directories."""
-    found: dict[int, bytes] = {}
+    """Find the paths of inodes by searching the cached directory entries."""
+    paths: dict[int, bytes] = {}
     waiting, seen = deque([(root, b"")]), 0
-    while waiting and len(found) < len(wanted) and seen < NAMES_MAX:
+    while waiting and len(paths) < len(wanted) and seen < NAMES_MAX:
         directory, above = waiting.popleft()
         node = client.inodes.get(directory)
         for name in node.entries.values() if node is not None else ():
             seen += 1
             if name.ino in wanted:
-                found[name.ino] = above + name.name
+                paths[name.ino] = above + name.name
             elif name.ino and stat.S_ISDIR(name.kind):
                 waiting.append((name.ino, above + name.name + b"/"))
-    return found
+    return paths
 
 
 class Desk:
-    """The daemon's side."""
+    """The mount daemon's socket server for reports on uncommitted changes."""
 
     def __init__(
         self, directory: Path, client: Client, root: int, *,
@@ -108,31 +113,31 @@ class Desk:
         self._client = client
         self._root = root
         self._probe = probe
-        """Raises why the cluster cannot be reached."""
+        """Callback that raises CfsError if the cluster is unreachable."""
         self._give_up = give_up
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Answer commands until cancelled."""
+        """Serve reports on uncommitted changes until cancelled."""
         async with listen(self._directory, SOCKET, 4) as listening:
             task_status.started()
             while True:
-                asking, _ = await listening.accept()
-                with asking, trio.move_on_after(ANSWER_S):
+                connection, _ = await listening.accept()
+                with connection, trio.move_on_after(ANSWER_S):
                     try:
-                        await self._answer(asking)
+                        await self._answer(connection)
                     except OSError as error:
                         _LOG.info("unstored_not_told", error=str(error))
 
-    async def _answer(self, asking: trio.socket.SocketType) -> None:
-        order = await asking.recv(1)
-        said = unstored(self._client, self._root, await self._failure())
-        view = memoryview(msgspec.msgpack.encode(said))
+    async def _answer(self, connection: trio.socket.SocketType) -> None:
+        command = await connection.recv(1)
+        report = unstored(self._client, self._root, await self._failure())
+        view = memoryview(msgspec.msgpack.encode(report))
         while view:
-            view = view[await asking.send(view) :]
-        if order == GIVE_UP:
+            view = view[await connection.send(view) :]
+        if command == GIVE_UP:
             _LOG.error(
-                "storing_given_up", bytes=said.size, files=said.count, changes=said.changes,
-                names=[os.fsdecode(name) for name in said.files[:10]],
+                "storing_given_up", bytes=report.size, files=report.count, changes=report.changes,
+                names=[os.fsdecode(name) for name in report.files[:10]],
             )  # fmt: skip
             self._give_up()
 
@@ -144,23 +149,23 @@ class Desk:
         return None
 
 
-def ask(directory: Path, order: bytes = TELL) -> Unstored | None:
-    """Ask the daemon of a client's directory; None when it gives no answer."""
+def ask(directory: Path, command: bytes = TELL) -> Unstored | None:
+    """Query a mount daemon for its uncommitted changes; None if it does not respond."""
     try:
-        with socket.socket(socket.AF_UNIX) as asking:
-            asking.settimeout(ANSWER_S)
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(ANSWER_S)
             with reachable(directory, SOCKET) as short:
-                asking.connect(short)
-            asking.sendall(order)
-            said = b"".join(iter(lambda: asking.recv(1 << 16), b""))
-        return msgspec.msgpack.decode(said, type=Unstored)
+                connection.connect(short)
+            connection.sendall(command)
+            reply = b"".join(iter(lambda: connection.recv(1 << 16), b""))
+        return msgspec.msgpack.decode(reply, type=Unstored)
     except (OSError, *UNREADABLE):
         return None
 
 
 @contextlib.asynccontextmanager
 async def listen(directory: Path, name: str, backlog: int) -> AsyncIterator[trio.socket.SocketType]:
-    """Listen at a new socket in a directory, for its owner alone."""
+    """Listen on a new Unix socket in a directory, accessible only to its owner."""
     path = directory / name
     with contextlib.suppress(FileNotFoundError):
         path.unlink()
@@ -174,7 +179,7 @@ async def listen(directory: Path, name: str, backlog: int) -> AsyncIterator[trio
 
 @contextlib.contextmanager
 def reachable(directory: Path, name: str) -> Iterator[str]:
-    """Give a short path to a socket: an address holds 107 bytes."""
+    """Yield a short path to a Unix socket, whose address is limited to 107 bytes."""
     descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
         yield f"/proc/self/fd/{descriptor}/{name}"

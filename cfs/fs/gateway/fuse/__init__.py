@@ -1,1 +1,15 @@
-"""The fuse package."""
+"""FUSE mounts: two bindings and the code that they share.
+
+kernel/        the default binding, which speaks the kernel's FUSE protocol directly
+libfuse/       the alternative binding, through pyfuse3
+attachment     mount options, readahead, unmounting and aborting a connection
+callers        the credentials behind a request, including supplementary groups
+errnos         maps CFS errors to errno values
+invalidate     invalidates the kernel's attribute and page caches
+known_inodes   tracks the inodes and pages that the kernel has cached
+mount_table    parses /proc/self/mountinfo and resolves mount point paths
+orders         control requests that `cfs` commands send to a mount
+permissions    decides which requests are checked again after the kernel's check
+seal           makes the directory below a mount immutable
+user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd
+"""

@@ -1,6 +1,6 @@
-"""How a mount is attached to the machine, whichever binding serves it: options, device, its end.
+"""Mount options, readahead and unmounting, shared by both FUSE bindings.
 
-Nothing here asks the mount itself anything, except where its daemon is known to answer.
+These functions access the mount itself only where its daemon is known to respond.
 """
 
 from __future__ import annotations
@@ -32,32 +32,35 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How to mount."""
+    """The options of a FUSE mount."""
 
     allow_other: bool = True
     read_only: bool = False
     name: str = "cfs"
-    """Shown as the device in the mount table."""
+    """The source name shown in the mount table."""
     root: int = 1
     """Inode of the directory that is the mount's root."""
     root_squash: bool = False
-    """User 0 and group 0 are nobody's here."""
+    """Map uid 0 and gid 0 to the user `nobody`."""
     noatime: bool = False
-    """Reading moves no access time."""
+    """Reads do not update access times."""
     suid: bool = False
-    """Programs here may run as their owner. Root of any client can make one that is root's."""
+    """Honour set-id bits. Root on any client can then create a setuid-root program."""
     dev: bool = False
-    """Device files here are devices, likewise."""
+    """Honour device files, which root on any client can create."""
     exclusive: bool = False
-    """Nobody else has the file system: the kernel may write back in its own time."""
+    """No other client uses the file system, so the kernel's write-back cache is enabled."""
     kernel_flags: frozenset[str] = frozenset()
-    """Keys of `KERNEL_FLAGS`."""
+    """Mount options that the kernel enforces: keys of `KERNEL_FLAGS`."""
     signals: bool = True
-    """End on SIGTERM and SIGINT, everything committed. Without it whoever ends the process
-    must unmount first: cancelled together with what `files` runs on, the mount cannot commit."""
+    """Commit all changes and stop on SIGTERM or SIGINT.
+
+    If False, the caller must unmount before ending the process: a mount that is cancelled together
+    with the tasks behind `files` cannot commit.
+    """
 
     def words(self) -> set[str]:
-        """Give the options in the words of libfuse and fusermount3."""
+        """Return the option strings for libfuse and fusermount3."""
         name = self.name.replace("\\", "\\\\").replace(",", "\\,")
         words = {"default_permissions", f"fsname={name}", "subtype=cfs"}
         words |= {"suid" if self.suid else "nosuid", "dev" if self.dev else "nodev"}
@@ -71,18 +74,18 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def device_of(mountpoint: str) -> str | None:
-    """Give `major:minor` of a mount without asking the mount itself."""
-    found = mount_table.mount_at(mountpoint)
-    return None if found is None else found.device
+    """Return a mount's `major:minor` device number without accessing the mount."""
+    mount = mount_table.mount_at(mountpoint)
+    return None if mount is None else mount.device
 
 
 async def raise_readahead(
     mountpoint: str, device: str | None, initialized: trio.Event | None = None
 ) -> None:
-    """Let the kernel read ahead in large requests; only root may, and it is only faster.
+    """Increase the kernel's readahead for a mount; an optimisation that requires root.
 
-    The kernel sets its own figure at the reply to INIT. A binding that sees that reply passes
-    `initialized`; for the other one, an answer from the mount proves that it was sent.
+    The kernel sets its own value when INIT is answered. A binding that sees that reply passes
+    `initialized`; for the other binding, any response from the mount proves that it was sent.
     """
     with contextlib.suppress(OSError):
         if initialized is not None:
@@ -105,21 +108,21 @@ def call_own_mount(statement: str, path: str) -> bool:
     """
     program = f"import os, sys; path = sys.argv[1]; {statement}"
     quiet = subprocess.DEVNULL
-    done = subprocess.run(  # noqa: S603 this interpreter and a fixed statement
+    result = subprocess.run(  # noqa: S603 this interpreter and a fixed statement
         [sys.executable, "-I", "-S", "-c", program, path],
         stdin=quiet, stdout=quiet, stderr=quiet, check=False, start_new_session=True,
     )  # fmt: skip
-    return done.returncode == 0
+    return result.returncode == 0
 
 
 def is_dead(mountpoint: str) -> bool:
-    """Tell whether a mount's process has ended: it answers ENOTCONN to everything.
+    """Return whether a mount's daemon has exited, so that every call fails with ENOTCONN.
 
-    Raises OSError when there is nothing to mount on. One whose process is silent keeps the caller.
+    Raises OSError if the mount point is unusable. Blocks while the daemon is unresponsive.
     """
     try:
         os.stat(mountpoint)  # noqa: PTH116 a string
-        os.statvfs(mountpoint)  # the kernel may remember what stat(2) tells
+        os.statvfs(mountpoint)  # stat(2) may be served from the kernel's cache
     except OSError as error:
         if error.errno != errno.ENOTCONN:
             raise
@@ -128,7 +131,7 @@ def is_dead(mountpoint: str) -> bool:
 
 
 async def clear_dead_mount(mountpoint: str) -> None:
-    """Detach a mount whose process has ended; for a binding that cannot mount upon it."""
+    """Detach a mount whose daemon has exited, for a binding that cannot mount over it."""
     if await trio.to_thread.run_sync(is_dead, mountpoint):
         LOG.warning("dead_mount_detached", mountpoint=mountpoint)
         with contextlib.suppress(OSError, Refused):
@@ -136,9 +139,9 @@ async def clear_dead_mount(mountpoint: str) -> None:
 
 
 def others_allowed() -> bool:
-    """Tell whether a mount made by this process may be open to other users.
+    """Return whether this process may mount with `allow_other`.
 
-    Root's may; anybody else's where /etc/fuse.conf says `user_allow_other` (fusermount3(1)).
+    Root always may. Other users need `user_allow_other` in /etc/fuse.conf (fusermount3(1)).
     """
     if os.geteuid() == 0:
         return True
@@ -150,9 +153,10 @@ def others_allowed() -> bool:
 
 
 def detach(mountpoint: str, *, lazily: bool = False) -> None:
-    """Take a mount out of the tree; `lazily`: also one in use. Raises OSError, Refused.
+    """Unmount a path; with `lazily`, even if it is busy. Raises OSError, Refused.
 
-    It asks the mount nothing, as umount(8) does, which hangs while the cluster is silent.
+    Unlike umount(8), this never accesses the mount, so it does not hang when the cluster is
+    unreachable.
     """
     if os.geteuid() == 0:
         if _libc.umount2(os.fsencode(mountpoint), _MNT_DETACH if lazily else 0):
@@ -162,25 +166,25 @@ def detach(mountpoint: str, *, lazily: bool = False) -> None:
             user_table.forget(mountpoint)
         return
     command = ["fusermount3", "-u", *(["-z"] if lazily else []), "--", mountpoint]
-    done = subprocess.run(  # noqa: S603 a path
+    result = subprocess.run(  # noqa: S603 a path
         command, env={**os.environ, "LC_ALL": "C"}, check=False, capture_output=True, text=True,
         errors="replace",
     )  # fmt: skip
-    if done.returncode:
-        said = done.stderr.strip()
-        if said.endswith(_BUSY):
+    if result.returncode:
+        stderr = result.stderr.strip()
+        if stderr.endswith(_BUSY):
             raise OSError(errno.EBUSY, _BUSY, mountpoint)
-        raise Refused(f"{mountpoint} was not unmounted: {said}")
+        raise Refused(f"{mountpoint} was not unmounted: {stderr}")
 
 
 def abort(device: str | None) -> None:
-    """Break the connection to the kernel: whoever waits in it gets ENOTCONN."""
+    """Abort a FUSE connection, so that blocked processes fail with ENOTCONN."""
     if device is None:
         return
     minor = device.partition(":")[2]
     try:
         Path(f"/sys/fs/fuse/connections/{minor}/abort").write_text("1")
-    except FileNotFoundError:  # the control file system is not mounted: by force it works, too
+    except FileNotFoundError:  # fusectl is not mounted; a forced unmount also aborts
         for mount in mount_table.mounts():
             if mount.device == device:
                 _libc.umount2(os.fsencode(mount.point), _MNT_FORCE)

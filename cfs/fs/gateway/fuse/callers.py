@@ -1,12 +1,12 @@
-"""The credentials behind a request of the kernel; `permissions` says when they are needed.
+"""The credentials behind a FUSE request; `permissions` decides when they are needed.
 
-A request names user, group and thread; supplementary groups are read from /proc and remembered for
-a second. On a connection that allows idmapped mounts, only requests that create an inode name user
-and group: for the others they are read from /proc too, every time.
+A request carries a uid, a gid and a thread id. Supplementary groups are read from /proc and cached
+for a second. On a connection that allows idmapped mounts, only requests that create an inode carry
+a uid and gid; for the others these are also read from /proc, every time.
 
-Root is not checked (None), unless the mount is *squashed*: then user 0 and group 0 are nobody's. A
-thread that is not visible from here, in another pid namespace, has no supplementary groups, and
-counts as nobody where the request does not name its user.
+Root is not checked (None), unless the mount has root squash: then uid 0 and gid 0 map to the user
+`nobody`. A thread that is invisible because it runs in another pid namespace has no supplementary
+groups, and is treated as the user `nobody` if the request carries no uid.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from typing import NamedTuple, TypedDict, TypeVar
 from cfs.core.api.meta import Attr, Caller
 
 ROOT_NODE = 1
-"""What a kernel calls the root of a mount."""
+"""The FUSE node id of a mount's root directory."""
 NOBODY = 65_534
 REMEMBERED_S = 1.0
 REMEMBERED_MAX = 1024
-"""Threads whose groups are remembered: 12 µs of CPU each to read again."""
+"""Maximum number of threads with cached groups. A cache miss costs 12 µs of CPU."""
 GROUPS_MAX = 65_536
-"""Supplementary groups of a thread at most: Linux's NGROUPS_MAX."""
+"""Maximum number of supplementary groups per thread: Linux's NGROUPS_MAX."""
 NO_ID = (1 << 32) - 1
-"""The user and group of a request that does not name them."""
+"""The uid and gid value in a FUSE request that carries no credentials."""
 
 _Key = tuple[int, int, int]
 _T = TypeVar("_T")
@@ -53,7 +53,7 @@ class Thread(NamedTuple):
     capabilities: int
 
     def has(self, capability: Capability, over: Attr | None = None) -> bool:
-        """Tell whether the thread has a capability on the host or, if given, `over` an inode.
+        """Return whether the thread has a capability on the host or, if given, `over` an inode.
 
         A capability in a user namespace counts for inodes whose owner is mapped there.
         """
@@ -74,10 +74,10 @@ class Thread(NamedTuple):
 
 
 def read_thread(pid: int) -> Thread | None:
-    """Read the file system ids, groups and capabilities of a thread; None: it is not visible."""
+    """Read a thread's fsuid, fsgid, groups and capabilities, or None if it is invisible."""
     try:
         if Path("/proc/self").readlink().name != str(os.getpid()):
-            return None  # this /proc belongs to another pid namespace: the numbers mean others
+            return None  # this /proc belongs to another pid namespace, with different ids
         status = Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
         return None
@@ -91,13 +91,13 @@ def read_thread(pid: int) -> Thread | None:
 
 
 def groups_of(pid: int) -> tuple[int, ...]:
-    """Read the supplementary groups of a thread; none when it cannot be seen."""
+    """Read a thread's supplementary groups; empty if the thread is invisible."""
     thread = read_thread(pid)
     return () if thread is None else thread.groups
 
 
 class Maker(TypedDict):
-    """Whose something new is, and on whose behalf it is made."""
+    """The owner of a new inode, and the credentials used to create it."""
 
     uid: int
     gid: int
@@ -105,7 +105,7 @@ class Maker(TypedDict):
 
 
 class Callers:
-    """The callers of one mount."""
+    """Resolves and caches the credentials of the processes that use a mount."""
 
     def __init__(
         self, *, squash: bool = False, groups: Callable[[int], tuple[int, ...]] = groups_of,
@@ -114,37 +114,37 @@ class Callers:
         self.squash = squash
         self._groups = groups
         self._now = now
-        self._known: dict[_Key, tuple[float, Caller]] = {}
+        self._cache: dict[_Key, tuple[float, Caller]] = {}
 
     def of(self, uid: int, gid: int, pid: int) -> Caller | None:
-        """Give whose rights count for a request; None: root's, nothing is checked."""
+        """Return the credentials to check for a request, or None for root."""
         if uid == NO_ID:
             thread = read_thread(pid)
             if thread is None:
                 return Caller(NOBODY, NOBODY)
             uid, gid = thread.uid, thread.gid
-            self._known.pop((uid, gid, pid), None)
+            self._cache.pop((uid, gid, pid), None)
         if not uid:
             return Caller(NOBODY, NOBODY) if self.squash else None
         key = uid, gid, pid
-        known = self._known.get(key)
-        if known is not None and self._now() < known[0]:
-            return known[1]
+        cached = self._cache.get(key)
+        if cached is not None and self._now() < cached[0]:
+            return cached[1]
         groups = self._groups(pid) if pid else ()
         if self.squash:
             gid = gid or NOBODY
             groups = tuple(group for group in groups if group)
         caller = Caller(uid, gid, groups)
-        if len(self._known) >= REMEMBERED_MAX:
-            self._known.clear()
-        self._known[key] = self._now() + REMEMBERED_S, caller
+        if len(self._cache) >= REMEMBERED_MAX:
+            self._cache.clear()
+        self._cache[key] = self._now() + REMEMBERED_S, caller
         return caller
 
 
-def outward(root: int, tell: Callable[[int, _T], None]) -> Callable[[int, _T], None]:
-    """Let notifications about the root name the kernel's root node."""
+def outward(root: int, notify: Callable[[int, _T], None]) -> Callable[[int, _T], None]:
+    """Wrap a kernel notifier to translate the mount's root inode to FUSE node id 1."""
 
-    def told(ino: int, what: _T) -> None:
-        tell(ROOT_NODE if ino == root else ino, what)
+    def translated(ino: int, argument: _T) -> None:
+        notify(ROOT_NODE if ino == root else ino, argument)
 
-    return told
+    return translated

@@ -1,4 +1,4 @@
-"""What a kernel is told of an error: one table for both FUSE bindings."""
+"""Maps CFS errors to errno values, for both FUSE bindings."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ import errno
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, NoSpace, Refused, Retryable
 
 ERRNO: tuple[tuple[type[CfsError], int | None], ...] = (
-    (FsError, None),  # says it itself
+    (FsError, None),  # carries its own errno
     (NoSpace, errno.ENOSPC),
     (DeadlineExceeded, errno.ETIMEDOUT),
     (Retryable, errno.ETIMEDOUT),
     (Refused, errno.EACCES),
     (CfsError, errno.EIO),
 )
-"""The first row that fits."""
+"""The errno for each error class. The first matching row wins."""
 
 LOUD = frozenset({errno.EIO, errno.ETIMEDOUT})
-"""Answers that are worth a line in the log."""
+"""The errno values that are logged when a request fails with them."""
 
 
 def errno_of(error: CfsError) -> int:
-    """Give the errno of an error, by the table."""
+    """Return the errno for a CFS error."""
     if error.is_foreign_session:  # no permission is missing: the mount has to be replaced
         return errno.ESTALE
     for kind, number in ERRNO:
         if isinstance(error, kind):
             return error.errno if number is None else number
-    raise AssertionError("the table ends in the root of the tree")
+    raise AssertionError("the last row of ERRNO must match every CfsError")

@@ -1,16 +1,17 @@
-"""Tells the kernel what to drop or take in of an inode, from threads of their own.
+"""Invalidates and fills the kernel's inode caches from worker threads.
 
-The call waits for pages that are locked, and whoever locks them waits for the event loop: made
-from the loop it would wait for itself. So each runs in a thread, a few at a time, and a lease is
-given back only when it has returned. Names of a directory are ended as `entries` says.
+A notification waits for locked pages, and the process that locked them waits for the event loop, so
+notifying from the loop would deadlock. Each notification therefore runs in a thread, a few at a
+time, and a lease is released only after it returns. `entries` describes how directory entries are
+expired.
 
-One case may not wait: a write of part of a page holds that page locked until it is answered, and
-it is answered when the WRITE lease is back, which the other client gets first. Then attributes,
-whose dropping never waits, are enough to give the lease back: the kernel asks for them before it
-reads from its pages, and `settled` lets nobody have them until the pages are gone.
+One case must not wait. A partial-page write keeps its page locked until it is answered, which
+requires the WRITE lease that the other client gets first. In that case, invalidating the
+attributes, which never blocks, is enough to release the lease: the kernel refreshes attributes
+before it reads from its pages, and `settled` withholds them until the pages are gone.
 
-A page that the kernel filled up with zeroes goes before anything tells it that the file is longer
-(`Inodes.ends`, `grown`).
+A last page that the kernel padded with zeroes is invalidated before the kernel learns that the file
+has grown (`Inodes.ends`, `before_size`).
 """
 
 from __future__ import annotations
@@ -29,35 +30,35 @@ _LOG = structlog.get_logger()
 THREADS = 8
 PAGE = 4096
 STOP_S = 1.0
-"""How long notifications under way may take before the connection is aborted."""
+"""How long in-flight notifications may take at shutdown before the connection is aborted."""
 
 Notify = Callable[[int, bool], None]
-"""Drop what is cached of an inode; True: attributes only."""
+"""Callback that invalidates an inode in the kernel; True means attributes only."""
 
 
 Store = Callable[[int, int, bytes], None]
-"""Put bytes of an inode, from an offset on, into the page cache."""
+"""Callback that inserts file data into the page cache: inode, offset, data."""
 
-EndNames = Callable[[int], Awaitable[None]]
-"""End what the kernel may do with the names of a directory without asking."""
+ExpireEntries = Callable[[int], Awaitable[None]]
+"""Callback that expires the kernel's cached entries of a directory."""
 
 
 class _Pending:
-    """An invalidation of pages under way."""
+    """An in-flight invalidation of an inode's pages."""
 
-    __slots__ = ("again", "done", "enough", "told")
+    __slots__ = ("again", "attributes_dropped", "done", "releasable")
 
     def __init__(self) -> None:
         self.again = False
         self.done = trio.Event()
-        self.enough = trio.Event()
-        """Set when the lease may be given back."""
-        self.told = False
-        """Attributes are dropped."""
+        self.releasable = trio.Event()
+        """Set when the lease may be released."""
+        self.attributes_dropped = False
+        """The kernel's cached attributes have been invalidated."""
 
 
 class _Drop:
-    """Pages that end in zeroes, on their way out of the kernel."""
+    """An in-flight invalidation of a file's zero-padded last page."""
 
     __slots__ = ("done", "end")
 
@@ -67,13 +68,13 @@ class _Drop:
 
 
 class Invalidator:
-    """The `Kernel` of a mount."""
+    """Invalidates a mount's kernel caches; implements the client's `Kernel` protocol."""
 
     def __init__(
         self,
         inodes: Inodes,
         notify: Notify,
-        end_names: EndNames | None = None,
+        end_names: ExpireEntries | None = None,
         store: Store | None = None,
     ) -> None:
         self._inodes = inodes
@@ -81,56 +82,56 @@ class Invalidator:
         self._end_names = end_names
         self._store = store
         self._ends: dict[int, _Drop] = {}
-        """Of pages that end in zeroes, under way."""
+        """In-flight invalidations of zero-padded pages, by inode."""
         self._stores: dict[int, trio.Event] = {}
-        """Of pages, under way."""
+        """In-flight page cache insertions, by inode."""
         self._limiter = trio.CapacityLimiter(THREADS)
-        self._attributes_limiter = trio.CapacityLimiter(2)  # never behind what waits for a page
+        self._attributes_limiter = trio.CapacityLimiter(2)  # never queued behind a wait for a page
         self._ends_limiter = trio.CapacityLimiter(THREADS)  # an append waits for these
         self._stopped = False
         self._pending: dict[int, _Pending] = {}
         self._drops: set[trio.Event] = set()
-        """Of attributes alone, under way."""
+        """In-flight invalidations of attributes only."""
         self._writes: dict[int, int] = {}
         self._nursery: trio.Nursery | None = None
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Run what outlasts a recall in `nursery`."""
+        """Set the nursery for invalidations, which may outlive the recall that began them."""
         self._nursery = nursery
 
     async def invalidate(self, ino: int) -> None:
-        """Drop attributes and pages of `ino`; return when a lease on it may be given back."""
+        """Invalidate an inode's attributes and pages; return when its lease may be released."""
         if self._stopped or not self._inodes.known(ino):
             return
         pending = self._pending.get(ino)
         if pending is None:
             pending = self._begin(ino)
-        else:  # of an earlier recall: pages may have come since it began, so once more after it
+        else:  # an earlier recall began it and pages may have been read since, so repeat it
             pending.again = True
-        await pending.enough.wait()
+        await pending.releasable.wait()
 
     async def drop_attributes(self, inos: Sequence[int]) -> None:
-        """Drop attributes of these alone; waits for no page and no lock."""
-        known = [ino for ino in inos if self._inodes.known(ino)]
-        if known and not self._stopped:
-            await self._drop_attributes(known)
+        """Invalidate only the attributes of these inodes; never waits for a page or a lock."""
+        cached = [ino for ino in inos if self._inodes.known(ino)]
+        if cached and not self._stopped:
+            await self._drop_attributes(cached)
 
     async def let_go(self, inos: Sequence[int]) -> None:
-        """Drop attributes and names of inodes that nobody has open; pages stay, and do not count.
+        """Invalidate attributes and directory entries of inodes that are not open.
 
-        Whoever opens one finds another lease than they were read under (`Inodes.may_keep`), at
-        which the kernel drops them. Two threads for each of thousands of files halved the rate at
-        which a client makes them.
+        Their pages stay cached but are never used: the next open sees a different lease than they
+        were read under (`Inodes.may_keep`), and the kernel then drops them. Two thread calls for
+        each of thousands of files would halve a client's file creation rate.
         """
-        under_way = [self._pending[ino] for ino in inos if ino in self._pending]
-        known = [ino for ino in inos if self._inodes.known(ino) and ino not in self._pending]
-        if known and not self._stopped:
-            await self._drop_attributes(known)
+        in_flight = [self._pending[ino] for ino in inos if ino in self._pending]
+        cached = [ino for ino in inos if self._inodes.known(ino) and ino not in self._pending]
+        if cached and not self._stopped:
+            await self._drop_attributes(cached)
             if self._end_names is not None:
-                for ino in known:
+                for ino in cached:
                     await self._end_names(ino)
-        for pending in under_way:
-            await pending.enough.wait()
+        for pending in in_flight:
+            await pending.releasable.wait()
 
     async def _drop_attributes(self, inos: Sequence[int]) -> None:
         done = trio.Event()
@@ -150,9 +151,10 @@ class Invalidator:
             _LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
 
     async def store(self, ino: int, offset: int, data: bytes) -> None:
-        """Put bytes into the page cache.
+        """Insert file data into the kernel's page cache.
 
-        They must be true now. A lease that is recalled is given back when they are dropped again.
+        The data must be current. A recalled lease is released only after the data is invalidated
+        again.
         """
         while (earlier := self._stores.get(ino)) is not None:
             await earlier.wait()
@@ -164,7 +166,7 @@ class Invalidator:
         try:
             await trio.to_thread.run_sync(self._store, ino, offset, data, limiter=self._limiter)
         except FileNotFoundError:
-            pass  # the kernel has let go of it
+            pass  # the kernel has evicted the inode
         except OSError as error:
             _LOG.warning("store_failed", ino=ino, error=str(error))
         finally:
@@ -172,66 +174,67 @@ class Invalidator:
             done.set()
 
     def pending(self, ino: int) -> bool:
-        """Tell whether the kernel may still have pages of before the last recall."""
+        """Return whether the kernel may still cache pages read before the last recall."""
         return ino in self._pending or ino in self._inodes.tainted
 
     async def settled(self, ino: int) -> None:
-        """Return when the kernel has no pages of before the last recall."""
+        """Wait until the kernel caches no pages read before the last recall."""
         if ino in self._inodes.tainted and ino not in self._pending and not self._stopped:
             self._begin(ino)
         while (pending := self._pending.get(ino)) is not None:
             await pending.done.wait()
 
     def hides(self, ino: int, size: int) -> bool:
-        """Tell whether the kernel may take zeroes of its own for bytes of a file that long."""
+        """Return whether zero padding in a cached page could hide data of a file of this size."""
         if self._inodes.ends.get(ino, size) < size:
             return True
         drop = self._ends.get(ino)
         return drop is not None and drop.end < size
 
     async def grown(self, ino: int, size: int) -> None:
-        """Return when the kernel may hear that a file is `size` long.
+        """Wait until the kernel can safely be given `size` as a file's size.
 
-        What is read meanwhile reaches as far: each further turn takes somebody who cuts the file.
+        Pages read in the meantime extend to that size, so the loop repeats only if the file is
+        truncated again.
         """
         while self.hides(ino, size) and not self._stopped:
             drop = self._ends.get(ino)
             if drop is None:
                 assert self._nursery is not None, "start the invalidator first"
-                drop = self._end_begins(ino)
-                self._nursery.start_soon(self._drop_end, ino, drop)
+                drop = self._begin_padding_drop(ino)
+                self._nursery.start_soon(self._drop_padding, ino, drop)
             await drop.done.wait()
 
-    def _end_begins(self, ino: int) -> _Drop:
-        """Note that the page goes; one that comes from now on is another."""
+    def _begin_padding_drop(self, ino: int) -> _Drop:
+        """Record the start of a padded page's invalidation; later pages are tracked separately."""
         end = self._inodes.ends.pop(ino)
         drop = self._ends[ino] = _Drop(end)
         return drop
 
-    def _end_gone(self, ino: int, drop: _Drop) -> None:
+    def _finish_padding_drop(self, ino: int, drop: _Drop) -> None:
         if self._ends.get(ino) is drop:
             del self._ends[ino]
         drop.done.set()
 
-    async def _drop_end(self, ino: int, drop: _Drop) -> None:
+    async def _drop_padding(self, ino: int, drop: _Drop) -> None:
         with trio.CancelScope(shield=True):
             try:
                 if (storing := self._stores.get(ino)) is not None:
-                    await storing.wait()  # else that page would come after it
+                    await storing.wait()  # or that page would arrive after the invalidation
                 call = functools.partial(self._notify, ino, False)
                 await self._in_thread(ino, call, self._ends_limiter)
             finally:
-                self._end_gone(ino, drop)
+                self._finish_padding_drop(ino, drop)
 
     def write_begins(self, ino: int) -> None:
-        """Note a write that the kernel may hold a page locked for."""
+        """Record the start of a write for which the kernel may hold a page locked."""
         self._writes[ino] = self._writes.get(ino, 0) + 1
         pending = self._pending.get(ino)
-        if pending is not None and pending.told:
-            pending.enough.set()
+        if pending is not None and pending.attributes_dropped:
+            pending.releasable.set()
 
     def write_ends(self, ino: int) -> None:
-        """End `write_begins`."""
+        """Record the end of a write announced with `write_begins`."""
         left = self._writes[ino] - 1
         if left:
             self._writes[ino] = left
@@ -239,7 +242,7 @@ class Invalidator:
             del self._writes[ino]
 
     async def stop(self, abort: Callable[[], None]) -> None:
-        """Start no more; return when none runs. `abort` breaks the connection for stuck ones."""
+        """Stop notifying the kernel and wait for in-flight calls; call `abort` if they hang."""
         self._stopped = True
         with trio.move_on_after(STOP_S):
             await self._all_done()
@@ -265,10 +268,10 @@ class Invalidator:
             try:
                 while True:
                     pending.again = False
-                    await self._tell(ino, attributes_only=True)
-                    pending.told = True
+                    await self._send(ino, attributes_only=True)
+                    pending.attributes_dropped = True
                     if self._writes.get(ino):
-                        pending.enough.set()
+                        pending.releasable.set()
                     if (storing := self._stores.get(ino)) is not None:
                         await storing.wait()
                     await self._drop_pages(ino)
@@ -280,19 +283,19 @@ class Invalidator:
                 self._inodes.tainted.discard(ino)
                 del self._pending[ino]
                 pending.done.set()
-                pending.enough.set()
+                pending.releasable.set()
 
     async def _drop_pages(self, ino: int) -> None:
         if ino not in self._inodes.ends or ino in self._ends:
-            await self._tell(ino, attributes_only=False)
+            await self._send(ino, attributes_only=False)
             return
-        drop = self._end_begins(ino)
+        drop = self._begin_padding_drop(ino)
         try:
-            await self._tell(ino, attributes_only=False)
+            await self._send(ino, attributes_only=False)
         finally:
-            self._end_gone(ino, drop)
+            self._finish_padding_drop(ino, drop)
 
-    async def _tell(self, ino: int, *, attributes_only: bool) -> None:
+    async def _send(self, ino: int, *, attributes_only: bool) -> None:
         call = functools.partial(self._notify, ino, attributes_only)
         await self._in_thread(ino, call, self._limiter)
 
@@ -301,6 +304,6 @@ class Invalidator:
         try:
             await trio.to_thread.run_sync(call, limiter=limiter)
         except FileNotFoundError:
-            pass  # the kernel has let go of it
+            pass  # the kernel has evicted the inode
         except OSError as error:
             _LOG.warning("invalidate_failed", ino=ino, error=str(error))

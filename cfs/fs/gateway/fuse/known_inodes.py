@@ -1,19 +1,18 @@
-"""What the kernel below a mount knows: which inodes, and whether their pages may be kept.
+"""Tracks which inodes the kernel has cached, and whether their pages are still valid.
 
-CFS numbers are the kernel's numbers, but for the root of a mount: 1 there. A lookup count rises
-with every entry given to the kernel and falls with `forget`; an inode at zero is unknown to it, and
-needs no invalidation.
+FUSE node ids equal CFS inode numbers, except that a mount's root is node 1. An inode's lookup count
+rises with every entry returned to the kernel and falls with `forget`. At zero, the kernel has
+evicted the inode and needs no invalidation.
 
-Pages may be kept at open while one lease has lasted since they were read (`kept`); pages that were
-read while no lease was held are *tainted*: no recall will tell of their end, so they are dropped
-before the kernel is next given attributes.
+Cached pages survive an open if the same lease has been held since they were read. Pages read
+without a lease are *tainted*: no recall will invalidate them, so they are dropped before the kernel
+next receives attributes.
 
-A READ that is answered short leaves a last page that the kernel fills up with zeroes (`ends`).
-Linux takes in that a file is longer before it drops that page, and whoever reads at that moment
-gets the zeroes for what was written there. So the page has to go before the kernel hears of a size
-beyond it.
+After a short READ, the kernel pads the last page with zeroes (`ends`). Linux applies a larger file
+size before it drops that page, so a concurrent reader would get zeroes instead of the new data. The
+page must therefore be invalidated before the kernel learns a larger size.
 
-The owner and the sticky bit that the kernel was last told are kept for `permissions`.
+The owner and sticky bit last reported to the kernel are recorded for `permissions`.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from cfs.fs.client.buffers.unlinked import Unlinked
 
 
 class Inodes:
-    """Kernel-side state, by inode number."""
+    """The daemon's record of the kernel's inode cache, by inode number."""
 
     __slots__ = (
         "_counts", "_kept", "_owners", "_readers", "_root", "ends", "on_forget", "reowned",
@@ -39,16 +38,16 @@ class Inodes:
         self._kept: dict[int, int] = {}
         self.tainted: set[int] = set()
         self.ends: dict[int, int] = {}
-        """From where on a page may hold zeroes of the kernel's own, by inode."""
+        """The offset from which a cached page may hold zero padding, by inode."""
         self._readers: dict[int, int] = {}
-        """The one thread that has read those pages, by inode; 0: several, or who is not known."""
+        """The only thread that read the zero-padded page, by inode; 0 if several or unknown."""
         self._owners: dict[int, int] = {}
-        """User and group in one number, by inode; root's are left out."""
+        """The last reported uid and gid in one integer, by inode; omitted for root."""
         self.reowned: set[int] = set()
-        """Inodes that another client gave to a new owner while the kernel knew them."""
+        """Inodes whose owner another client changed while the kernel had them cached."""
         self.sticky: set[int] = set()
         self.writes_back = False
-        """The kernel writes back by itself, and believes nobody else about sizes."""
+        """The write-back cache is enabled, so the kernel ignores sizes from the daemon."""
         self.on_forget: Callable[[int], None] = lambda _ino: None
         """Called with each inode that the kernel no longer refers to."""
 
@@ -60,11 +59,11 @@ class Inodes:
         return len(self._counts)
 
     def looked_up(self, ino: int) -> None:
-        """Count an entry given to the kernel."""
+        """Increment an inode's lookup count for an entry returned to the kernel."""
         self._counts[ino] = self._counts.get(ino, 0) + 1
 
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> None:
-        """Count entries the kernel let go of."""
+        """Decrement lookup counts, and discard the state of inodes that reach zero."""
         for ino, count in forgotten:
             left = self._counts.get(ino, 0) - count
             if left > 0:
@@ -81,7 +80,7 @@ class Inodes:
                 self.sticky.discard(ino)
 
     def shown(self, attr: Attr, *, set_here: bool = False) -> None:
-        """Note attributes that the kernel is given; `set_here`: it has asked for this change."""
+        """Record attributes reported to the kernel; `set_here` marks a reply to SETATTR."""
         ino, owner = attr.ino, attr.uid << 32 | attr.gid
         before = self._owners.get(ino, 0)
         if before != owner:
@@ -94,27 +93,28 @@ class Inodes:
             self.sticky.discard(ino)
 
     def has_owner(self, attr: Attr) -> bool:
-        """Tell whether the kernel knows an inode, and was last told this user and group."""
+        """Return whether the kernel has an inode cached with this uid and gid."""
         return self.known(attr.ino) and self._owners.get(attr.ino, 0) == attr.uid << 32 | attr.gid
 
     def ended(self, ino: int, end: int, reader: int = 0) -> None:
-        """Note that the kernel has a page that is filled up with zeroes from `end` on."""
+        """Record that the kernel has padded a cached page with zeroes from offset `end`."""
         if not self.writes_back:
             alone = ino not in self.ends or self._readers.get(ino) == reader
             self._readers[ino] = reader if alone else 0
             self.ends[ino] = min(end, self.ends.get(ino, end))
 
     def cut(self, ino: int, size: int) -> None:
-        """Note that a size was set here: the kernel fills up the last page itself."""
+        """Record a local truncate, after which the kernel pads the last page with zeroes."""
         if size and not self.writes_back:
             self.ends[ino] = size
         else:
             self.ends.pop(ino, None)
 
     def dropped_by(self, ino: int, writer: int) -> bool:
-        """Tell whether a write past the pages has dropped that page: the kernel does that first.
+        """Return whether a thread's direct write has already invalidated the zero-padded page.
 
-        Others may have read it anew since; the thread that writes cannot have.
+        The kernel drops the page before sending the write. Other threads may have read it again
+        since, but the writer cannot have.
         """
         if not writer or self._readers.get(ino) != writer:
             return False
@@ -122,29 +122,29 @@ class Inodes:
         return True
 
     def filled(self, ino: int, end: int) -> None:
-        """Note that the kernel has put into its pages itself what a file has up to `end`."""
+        """Record that a buffered write has made a file's cached pages valid up to `end`."""
         if ino in self.ends:
             self.ends[ino] = max(end, self.ends[ino])
 
     def counts(self) -> dict[int, int]:
-        """Give how often the kernel was given each inode it has not forgotten."""
+        """Return the kernel's lookup count for each cached inode."""
         return dict(self._counts)
 
     def doubtful(self) -> tuple[int, ...]:
-        """List the inodes the kernel may have pages of."""
+        """Return the inodes that may have pages in the kernel's cache."""
         return tuple(self.tainted | self._kept.keys())
 
     def restore(self, counts: dict[int, int], tainted: Iterable[int]) -> None:
-        """Take over what another process knew."""
+        """Restore the lookup counts and tainted inodes from the previous mount daemon."""
         self._counts = dict(counts)
         self.tainted = set(tainted)
 
     def known(self, ino: int) -> bool:
-        """Tell whether the kernel may have something of `ino` cached."""
+        """Return whether the kernel may have an inode cached."""
         return ino in self._counts or ino == self._root
 
     def may_keep(self, ino: int, lease: int | None) -> bool:
-        """Tell, at open, whether pages read earlier may stay; `lease` names the one held now."""
+        """Return whether an open may keep cached pages, given the current lease epoch."""
         if lease is None:
             self._kept.pop(ino, None)
             return False

@@ -1,12 +1,12 @@
-r"""The kernel's table of mounts, and paths as the kernel has them.
+r"""Parses the kernel's mount table and resolves paths to the form that it uses.
 
     /proc/self/mountinfo   number, parent's number, major:minor, root, mount point, options…,
                            `-`, type, source, options; by spaces, one mount a line (proc(5))
 
 A space, tab, newline or backslash in a path is written as `\` and three octal digits; every other
-byte stands as it is, so the table is bytes, and a path in it need not be text.
+byte is unescaped, so the table is bytes, and a path in it need not be text.
 
-Nothing here asks a mount anything: one whose daemon is silent would keep the caller for ever.
+These functions never access a mount point, because an unresponsive daemon would block them.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ TABLE = Path("/proc/self/mountinfo")
 KIND = "fuse.cfs"
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
 LINKS_MAX = 40
-"""As many links as the kernel follows in a path."""
+"""Maximum number of symbolic links followed in a path, as in Linux."""
 
 
 class Mount(msgspec.Struct, frozen=True, kw_only=True):
-    """A line of the table."""
+    """One line of /proc/self/mountinfo."""
 
     number: int
     parent: int
     device: str
-    """`major:minor`."""
+    """The mount's device number, as `major:minor`."""
     root: str
-    """What is shown there of what the device has: `/`, or less by a bind mount."""
+    """The mounted directory within the file system: `/`, except for bind mounts."""
     point: str
     kind: str
     source: str
@@ -48,61 +48,63 @@ def mounts() -> list[Mount]:
 
 def _parsed(table: bytes) -> Iterator[Mount]:
     for line in table.split(b"\n"):
-        place, _, more = line.partition(b" - ")
-        fields, told = place.split(b" "), more.split(b" ")
-        if len(fields) > 4 and len(told) > 1:
+        head, _, tail = line.partition(b" - ")
+        fields, type_fields = head.split(b" "), tail.split(b" ")
+        if len(fields) > 4 and len(type_fields) > 1:
             yield Mount(
                 number=int(fields[0]), parent=int(fields[1]), device=fields[2].decode(),
                 root=_path(fields[3]), point=_path(fields[4]),
-                kind=_path(told[0]), source=_path(told[1]),
+                kind=_path(type_fields[0]), source=_path(type_fields[1]),
             )  # fmt: skip
 
 
 def _path(field: bytes) -> str:
-    return os.fsdecode(_ESCAPED.sub(lambda found: bytes([int(found[1], 8)]), field))
+    return os.fsdecode(_ESCAPED.sub(lambda match: bytes([int(match[1], 8)]), field))
 
 
 def stack(path: str | Path) -> list[Mount]:
-    """List what is mounted at a path, each on top of the one before."""
+    """List the mounts stacked at a path, from bottom to top."""
     wanted = resolved(path)
     here = {m.number: m for m in mounts() if m.point == wanted}
     above = {m.parent: m for m in here.values()}
     at = next((m for m in here.values() if m.parent not in here), None)
-    found = []
+    stacked = []
     while at is not None:
-        found.append(at)
+        stacked.append(at)
         at = above.get(at.number)
-    return found
+    return stacked
 
 
 def mount_at(path: str | Path) -> Mount | None:
-    """Give the mount that a path leads to, if the path is a mount point."""
-    found = stack(path)
-    return found[-1] if found else None
+    """Return the topmost mount at a path, or None if the path is not a mount point."""
+    stacked = stack(path)
+    return stacked[-1] if stacked else None
 
 
 def below(path: str | Path) -> list[Mount]:
-    """List the mounts on directories and files of the one at a path, the innermost first."""
+    """List the submounts of the mount at a path, innermost first."""
     top = mount_at(path)
     inner, numbers = [], {top.number} if top else set()
-    known = mounts()
-    while found := [m for m in known if m.parent in numbers]:
-        inner += found
-        numbers = {m.number for m in found}
+    table = mounts()
+    while children := [m for m in table if m.parent in numbers]:
+        inner += children
+        numbers = {m.number for m in children}
     return inner[::-1]
 
 
 def resolved(path: str | Path, *, base: str = "", follow: bool = True) -> str:
-    """Give a path as the table has it: absolute, without links, `.`, `..` and double slashes.
+    """Return a path in the mount table's form: absolute, normalised, without symlinks.
 
-    `base`: where a relative path begins, else the present directory. Without `follow` a link at
-    the end stays. What does not exist stays as it is written. Raises Refused.
+    A relative path starts at `base`, by default the current directory. Without `follow`, a final
+    symlink is kept. Missing components are kept as written. Raises Refused.
     """
     points = {m.point for m in mounts()}
     try:
         start = "" if os.path.isabs(path) else base or os.getcwd()  # noqa: PTH109, PTH117 bytes stay
     except FileNotFoundError as error:
-        raise Refused(f"{path}: the present directory was removed; go to another") from error
+        raise Refused(
+            f"{path}: the current directory was removed; change to another directory"
+        ) from error
     left = [*start.split("/"), *os.fspath(path).split("/")][::-1]
     last = not follow and left[0] not in ("", ".", "..")
     at, links = "/", 0
@@ -113,14 +115,16 @@ def resolved(path: str | Path, *, base: str = "", follow: bool = True) -> str:
         if name == "..":
             at = os.path.dirname(at)  # noqa: PTH120 strings all along
             continue
-        there = f"{at.rstrip('/')}/{name}"
-        target = None if there in points or (last and not left) else _target(there)
+        candidate = f"{at.rstrip('/')}/{name}"
+        target = None if candidate in points or (last and not left) else _target(candidate)
         if target is None:
-            at = there
+            at = candidate
             continue
         links += 1
         if links > LINKS_MAX:
-            raise Refused(f"{path}: too many links lead to each other; name the directory itself")
+            raise Refused(
+                f"{path}: too many levels of symbolic links; specify the directory itself"
+            )
         at = "/" if target.startswith("/") else at
         left += target.split("/")[::-1]
     return at

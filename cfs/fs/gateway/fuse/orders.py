@@ -1,11 +1,12 @@
-"""What `cfs` commands ask of a mount, with the rights of whoever runs them: for both bindings.
+"""Control requests ("orders") that `cfs` commands send to a mount.
 
-The kernel binding takes an order by ioctl(2) (`cfs.fs.gateway.fuse.kernel.controls`), where one buffer goes
-in and comes back. pyfuse3 has no ioctl: there the order is the value given to the extended
-attribute `ATTRIBUTE` of a directory, and the answer is what the same thread then reads from it. The
-kernel lets anybody set attributes of that namespace, and says who it is.
+A request runs with the credentials of the user who sent it. The kernel binding receives it by
+ioctl(2) (`cfs.fs.gateway.fuse.kernel.controls`) and replies in the same buffer. pyfuse3 has no
+ioctl, so there the request is written to a directory's extended attribute `ATTRIBUTE`, and the same
+thread reads the reply from it. The kernel lets any user set attributes in that namespace, and
+identifies the user.
 
-An order and its answer are msgpack maps; what goes wrong comes as `error`.
+Requests and replies are msgpack maps. A failure is reported under the key `error`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from cfs.core.api.trees import ControlJob, TakeTree
 from cfs.core.errors import CfsError, FsError
 from cfs.core.formats import UNREADABLE
 
-if TYPE_CHECKING:  # commands that give orders do without a client
+if TYPE_CHECKING:  # commands that send requests need not import the client
     from cfs.fs.client.files import Files
 
 ATTRIBUTE = "system.cfs.order"
@@ -28,19 +29,20 @@ ORDER_BYTES_MAX = 8188
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """An order. `sync`: commit everything; with `job`: tell how far that one is, or control it.
+    """A control request from a `cfs` command to a mount.
 
-    Else: have the cluster make something in this directory what another tree is.
+    `sync` commits all changes. `job` queries or controls a job. Otherwise the cluster clones or
+    restores the tree `source` into the directory that received the request.
     """
 
     sync: bool = False
     job: int = 0
     action: str = ""
-    """pause, resume, cancel, rate; empty: only tell."""
+    """The job action: pause, resume, cancel or rate. Empty only queries progress."""
     source: bytes = b""
-    """A path from the root of the mount, without links."""
+    """The source path, relative to the mount's root and without symlinks."""
     name: bytes = b""
-    """In the directory; empty: that itself."""
+    """The target's name in the directory; empty means the directory itself."""
     path: str = ""
     restore: bool = False
     remove: bool = False
@@ -50,39 +52,39 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
 async def carry_out(
     files: Files, root: int, directory: int, caller: Caller | None, order: bytes
 ) -> bytes:
-    """Carry an order out on a mount whose root is `root`; give the answer. Raises nothing."""
+    """Execute a control request and return the encoded reply, which includes any error."""
     try:
-        answer = await _answer(files, root, directory, caller, msgspec.msgpack.decode(order))
+        reply = await _execute(files, root, directory, caller, msgspec.msgpack.decode(order))
     except (CfsError, *UNREADABLE) as error:
-        answer = {"error": str(error)}
-    return msgspec.msgpack.encode(answer)
+        reply = {"error": str(error)}
+    return msgspec.msgpack.encode(reply)
 
 
-async def _answer(
+async def _execute(
     files: Files, root: int, directory: int, caller: Caller | None, order: Any
 ) -> dict[str, Any]:
-    asked = msgspec.convert(order, Order)
-    if asked.sync:
+    request = msgspec.convert(order, Order)
+    if request.sync:
         await files.sync()
         return {}
-    if asked.job and asked.action:
+    if request.job and request.action:
         return await files.control_job(
-            ControlJob(number=asked.job, action=asked.action, rate=asked.rate, caller=caller)
+            ControlJob(number=request.job, action=request.action, rate=request.rate, caller=caller)
         )
-    if asked.job:
-        return await files.job(asked.job, caller)
+    if request.job:
+        return await files.job(request.job, caller)
     source = root
-    for name in asked.source.split(b"/"):
+    for name in request.source.split(b"/"):
         if name in {b".", b".."}:
             raise FsError(errno.EINVAL)
         if name:
             source = (await files.lookup(source, name, caller=caller)).ino
-    if asked.restore and (attr := await files.getattr(source)).nlink == 0 and asked.name:
-        return await _copy_from_trash(files, attr, directory, asked.name, caller)
+    if request.restore and (attr := await files.getattr(source)).nlink == 0 and request.name:
+        return await _copy_from_trash(files, attr, directory, request.name, caller)
     return await files.take_tree(
         TakeTree(
-            source=source, parent=directory, name=asked.name, path=asked.path,
-            restore=asked.restore, remove=asked.remove, caller=caller, rate=asked.rate,
+            source=source, parent=directory, name=request.name, path=request.path,
+            restore=request.restore, remove=request.remove, caller=caller, rate=request.rate,
         )
     )  # fmt: skip
 
@@ -90,7 +92,7 @@ async def _answer(
 async def _copy_from_trash(
     files: Files, attr: Attr, directory: int, name: bytes, caller: Caller | None
 ) -> dict[str, Any]:
-    """Copy a removed file here and now: a job for each would take many times as long."""
+    """Copy a file out of the trash directly; a job per file would be much slower."""
     from cfs.fs.client.tree_copy import copy_file  # noqa: PLC0415 - as `Files` above
 
     await copy_file(files, attr, directory, name, caller)

@@ -1,4 +1,4 @@
-"""Which requests of a mount are checked again after the kernel has allowed them, for both bindings.
+"""Decides which FUSE requests get a second permission check after the kernel's.
 
 Mounts use `default_permissions`, so the kernel checks every request first. Only the kernel knows
 all of a caller's groups and capabilities, its user namespace, the mount's id mapping, and the
@@ -48,7 +48,7 @@ class Origin(Protocol):
 
 
 class Permissions:
-    """Chooses the caller that `Files` checks a request for; None: no further check."""
+    """Selects the credentials that `Files` checks for a request; None skips the check."""
 
     def __init__(self, files: Files, inodes: Inodes, callers: Callers) -> None:
         self._files = files
@@ -66,7 +66,7 @@ class Permissions:
         return self.callers.of(origin.uid, origin.gid, origin.pid)
 
     def has_capability(self, origin: Origin, capability: Capability) -> bool:
-        """Tell whether a request comes with a capability in the host's user namespace.
+        """Return whether a request's caller has a capability in the host's user namespace.
 
         True also where nothing is known of the caller: the kernel's own check has to do then.
         """
@@ -101,10 +101,10 @@ class Permissions:
             maker["caller"] = self.credentials(origin)
         return await create(*name, mode, flags, umask=umask, **maker)
 
-    # --- changes that are the owner's to make
+    # --- changes that only the owner may make
 
     def is_decided(self, ino: int, mode: int | None) -> bool:
-        """Tell at once whether the kernel has judged a change of an inode by its current owner.
+        """Return, without blocking, whether the kernel checked against the current owner.
 
         `mode`: the new mode, if one is set.
         """
@@ -150,16 +150,16 @@ class Permissions:
             await self._files.setattr(ino, drop_ids=True, caller=Caller(NOBODY, NO_ID))
 
     def keeps_group_id(self, origin: Origin, attr: Attr) -> bool:
-        """Tell whether the caller is in the group of an inode, or has CAP_FSETID."""
+        """Return whether the caller is in an inode's group or has CAP_FSETID."""
         thread = None if self.callers.squash or not origin.uid else read_thread(origin.pid)
         if thread is None:
             return access.keeps_group_id(attr, self.credentials(origin))
         return attr.gid in {thread.gid, *thread.groups} or thread.has(Capability.FSETID, attr)
 
-    # --- names that go
+    # --- removals
 
     def is_removal_decided(self, *names: Name) -> bool:
-        """Tell at once whether the kernel has judged the removal of names by current owners."""
+        """Return, without blocking, whether the kernel's sticky-bit check used current owners."""
         for parent, name in names:
             if parent in self._inodes.sticky and (ino := self._files.said(parent, name)) != 0:
                 attr = None if ino is None else self._files.try_getattr(ino)
@@ -185,7 +185,7 @@ class Permissions:
     # --- extended attributes
 
     def visible(self, origin: Origin, names: frozenset[bytes]) -> frozenset[bytes]:
-        """Return the names that a caller may list; the kernel does not filter them."""
+        """Return the xattr names that a caller may list; the kernel does not filter them."""
         trusted = {name for name in names if name.startswith(b"trusted.")}
         if not trusted or self.has_capability(origin, Capability.SYS_ADMIN):
             return names

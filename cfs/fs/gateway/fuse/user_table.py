@@ -1,15 +1,16 @@
-"""What umount(8) is told of a mount beside what the kernel knows: a line in /run/mount/utab.
+"""Maintains a mount's entry in /run/mount/utab, which umount(8) and systemd read.
 
-Without one umount(8) asks statfs(2) for the type, which has no word for `fuse.cfs`; with one it
-finds the type, and calls `/sbin/umount.fuse.cfs`, which returns when everything is stored. The line
-also names the client's directory, so that a mount whose daemon is gone leads to what that said.
+Without an entry, umount(8) gets the type from statfs(2), which cannot report `fuse.cfs`. With one,
+it calls `/sbin/umount.fuse.cfs`, which waits until all changes are stored. The entry also names the
+client directory, so that the last report of a dead daemon can be found.
 
     SRC=… TARGET=… ROOT=/ OPTS=_netdev,x-cfs.client=DIRECTORY    paths as in /proc/self/mountinfo
 
-systemd reads the line, too. Without `_netdev` it takes the mount for a local one, whatever fstab
-says, and unmounts it only after the network and this machine's nodes have stopped.
+Without `_netdev`, systemd treats the mount as local regardless of fstab, and unmounts it only after
+the network and this machine's nodes have stopped.
 
-libmount writes it, with its locks. Only root may; where there is no libmount, nobody reads it.
+The entry is written through libmount, which locks the file and requires root. A system without
+libmount has no program that reads it.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from cfs.net.log import LOG
 TABLE = Path("/run/mount/utab")
 OPTION = "x-cfs.client"
 LINES_MAX = 16
-"""Of one mount point: mount(8) adds one of its own."""
+"""Maximum utab entries removed for one mount point; mount(8) adds its own."""
 _POINTER = ctypes.c_void_p
 _CLIENT = re.compile(rf"(?:OPTS=|,){re.escape(OPTION)}=([^, ]*)")
 
 
 def tell(mountpoint: str, source: str, directory: Path, *, network: bool = True) -> None:
-    """Add the line of a mount, in place of those of earlier ones; `network` adds `_netdev`."""
+    """Replace a mount point's utab entries with a new one; `network` adds `_netdev`."""
     library = _library()
     if library is None or os.geteuid():
         return
@@ -48,7 +49,7 @@ def tell(mountpoint: str, source: str, directory: Path, *, network: bool = True)
 
 
 def forget(mountpoint: str) -> None:
-    """Remove every line of a mount point."""
+    """Remove all utab entries of a mount point."""
     library = _library()
     if library is None or os.geteuid():
         return
@@ -57,15 +58,15 @@ def forget(mountpoint: str) -> None:
 
 
 def client_of(mountpoint: str) -> Path | None:
-    """Give the directory of the client that was mounted there last, if it was told."""
+    """Return the client directory last recorded in utab for a mount point, if any."""
     for line in reversed(_lines(mountpoint)):
-        if found := _CLIENT.search(line):
-            return Path(os.fsdecode(unquote_to_bytes(found[1])))
+        if match := _CLIENT.search(line):
+            return Path(os.fsdecode(unquote_to_bytes(match[1])))
     return None
 
 
 def _lines(mountpoint: str) -> list[str]:
-    escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", mountpoint)
+    escaped = re.sub(r"[ \t\n\\]", lambda match: f"\\{ord(match[0]):03o}", mountpoint)
     try:
         table = os.fsdecode(TABLE.read_bytes())
     except OSError:

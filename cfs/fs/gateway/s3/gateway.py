@@ -1,4 +1,4 @@
-"""An S3 gateway: takes requests, says who asks, has the operation carried out, words what fails."""
+"""The S3 gateway's entry point: authenticates and dispatches requests, formats errors."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ from cfs.net.http.proxies import TrustedProxies
 from cfs.net.ports import Entropy, Threads, WallClock
 
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
-"""What can be the name of a header."""
+"""Matches a valid HTTP header name."""
 _BREAKS = re.compile(r"\r\n|[\0-\x08\n-\x1f\x7f]")
-"""What no value of a header has (RFC 9110, 5.5)."""
-_ASKED_METHOD = "access-control-request-method"
+"""Matches characters that are forbidden in HTTP header values (RFC 9110, 5.5)."""
+_REQUEST_METHOD = "access-control-request-method"
 
 
 class Gateway:
-    """Answers S3 from one client of the file system."""
+    """Serves the S3 API through one file system client."""
 
     def __init__(
         self, *, files: Files, access: AccessTable, clock: WallClock, threads: Threads,
@@ -65,69 +65,90 @@ class Gateway:
         self._clock = clock
         self._queue = files.client.queue
         tree = Tree(files, clock, entropy)
-        found = Buckets(files)
+        registry = Buckets(files)
         lister = Lister(tree)
         writer = Writer(tree, threads, entropy)
         versions = Versions(tree, writer, clock, entropy)
-        authorization = Authorization(found, tree, versions, access.current)
-        buckets = BucketOperations(found, lister, authorization)
+        authorization = Authorization(registry, tree, versions, access.current)
+        buckets = BucketOperations(registry, lister, authorization)
         objects = ObjectOperations(buckets, tree, writer, versions)
         parts = Uploads(tree, writer, versions, entropy)
         uploads = UploadOperations(buckets, objects, parts, writer)
         self.expiry = Expiry(
-            tree=tree, buckets=found, uploads=parts, versions=versions, access=access, clock=clock
+            tree=tree,
+            buckets=registry,
+            uploads=parts,
+            versions=versions,
+            access=access,
+            clock=clock,
         )
-        """Is to run beside, at one gateway at least."""
-        self.migration = Migration(tree, found, access)
-        """Is to run beside, too."""
+        """The lifecycle worker, which must run on at least one gateway."""
+        self.migration = Migration(tree, registry, access)
+        """The bucket migration worker, which must run on at least one gateway."""
         settings = SettingsOperations(buckets, files)
         locks = LockOperations(buckets, objects)
         self._buckets = buckets
         self._table = table_of(
-            buckets, settings, objects, uploads, FixedAnswers(buckets),
+            buckets,
+            settings,
+            objects,
+            uploads,
+            FixedAnswers(buckets),
             VersionOperations(buckets, lister, versions),
-            FormOperations(buckets, writer, objects, self._judged), AccessLists(buckets, objects),
-            RemovalOperations(buckets, tree, versions, locks), SharingOperations(buckets, files),
+            FormOperations(buckets, writer, objects, self._authenticate),
+            AccessLists(buckets, objects),
+            RemovalOperations(buckets, tree, versions, locks),
+            SharingOperations(buckets, files),
             locks,
-        )  # fmt: skip
+        )
 
     async def answer(self, request: Request) -> Response:
-        """Answer a request; never raises what a client can cause."""
+        """Handle an S3 request. Client errors become error responses and are never raised."""
         try:
-            response = await self._carried_out(self._proxies.resolve(request))
+            response = await self._dispatch(self._proxies.resolve(request))
         except CfsError as error:
             response = failure(error, request)
         more = {"x-amz-request-id": request.id}
         if "origin" in request.headers and request.method != "OPTIONS":
             with suppress(CfsError):
                 bucket, _ = taken_apart(self._hosts.path(request))
-                method = request.headers.get(_ASKED_METHOD, request.method)
-                more |= await self._shared(request, bucket, method)
-        response.headers = _in_lines({**response.headers, **more})
+                method = request.headers.get(_REQUEST_METHOD, request.method)
+                more |= await self._cors_headers(request, bucket, method)
+        response.headers = _safe_headers({**response.headers, **more})
         return response
 
-    async def _carried_out(self, request: Request) -> Response:
+    async def _dispatch(self, request: Request) -> Response:
         query = parse_query(request.query)
         path = self._hosts.path(request)
         bucket, key = taken_apart(path)
         if request.method == "OPTIONS":
             return await self._preflight(request, bucket)
         values = dict(query)
-        meant = with_query_headers(request, values)
-        operation = self._operation(meant, values, bucket, key)
-        signed = await self._judged(lambda keys, now_s: verify(request, query, keys, now_s, path))
+        effective = with_query_headers(request, values)
+        operation = self._operation(effective, values, bucket, key)
+        signed = await self._authenticate(
+            lambda keys, now_s: verify(request, query, keys, now_s, path)
+        )
         ask = Ask(
-            request=checked(operation.name, meant, values), query=values, bucket=bucket, key=key,
-            operation=operation.name, action=operation.action, signed=signed,
+            request=checked(operation.name, effective, values),
+            query=values,
+            bucket=bucket,
+            key=key,
+            operation=operation.name,
+            action=operation.action,
+            signed=signed,
             access=self._access.table,
-        )  # fmt: skip
-        again = partial(anew, partial(operation.run, ask))  # for those that read no body
+        )
+        # only requests without a body can be retried
+        retrying = partial(anew, partial(operation.run, ask))
         if request.method in {"GET", "HEAD"}:
-            return await again()
+            return await retrying()
         lost_count = self._queue.lost_count
-        response = await (again() if operation.name in COPIES else operation.run(ask))
-        if self._queue.lost_count != lost_count:  # whose they were is not known
-            raise S3Error("ServiceUnavailable", "changes were lost on their way; try again")
+        response = await (retrying() if operation.name in COPIES else operation.run(ask))
+        if self._queue.lost_count != lost_count:  # the lost changes may be this request's
+            raise S3Error(
+                "ServiceUnavailable", "changes were lost before they were committed; try again"
+            )
         if ask.headers.get(ENCRYPTION):  # all data is encrypted
             response.headers = {**response.headers, ENCRYPTION: "AES256"}
         return response
@@ -136,43 +157,43 @@ class Gateway:
         self, request: Request, query: Mapping[str, str], bucket: str, key: bytes
     ) -> Operation:
         level = "object" if key else "bucket" if bucket else "service"
-        word = word_of(request.method, level, query)
+        subresource = word_of(request.method, level, query)
         copies = "+copy" if key and "x-amz-copy-source" in request.headers else ""
-        found = self._table.get((request.method, level, word + copies))
-        if found is None:
-            raise missing(request.method, level, word, query)
-        return found
+        operation = self._table.get((request.method, level, subresource + copies))
+        if operation is None:
+            raise missing(request.method, level, subresource, query)
+        return operation
 
     async def _preflight(self, request: Request, bucket: str) -> Response:
-        """Tell a browser whether a page may send the request that it names."""
-        for name in ("origin", _ASKED_METHOD):
+        """Answer a CORS preflight request."""
+        for name in ("origin", _REQUEST_METHOD):
             if not request.headers.get(name):
-                raise S3Error("BadRequest", f"OPTIONS asks for a page, with the header {name}")
-        method = request.headers[_ASKED_METHOD]
+                raise S3Error("BadRequest", f"a CORS preflight request requires the header {name}")
+        method = request.headers[_REQUEST_METHOD]
         headers = request.headers.get("access-control-request-headers", "").split(",")
-        found = await self._shared(request, bucket, method, headers)
-        if not found:
-            raise S3Error("AccessForbidden", "no rule of the bucket lets pages of this origin in")
-        return Response(headers=found)
+        cors_headers = await self._cors_headers(request, bucket, method, headers)
+        if not cors_headers:
+            raise S3Error("AccessForbidden", "no CORS rule of the bucket allows this request")
+        return Response(headers=cors_headers)
 
-    async def _shared(
+    async def _cors_headers(
         self, request: Request, bucket: str, method: str, headers: Iterable[str] = ()
     ) -> dict[str, str]:
-        """Give the headers that let the page of another site use the answer."""
+        """Return the CORS response headers for a request; empty if no rule allows it."""
         origin = request.headers.get("origin")
         if not origin or not bucket:
             return {}
         rules = (await self._buckets.settings(bucket, self._access.table)).cors
         return granted(rules, origin, method, headers)
 
-    async def _judged(self, check: Check) -> Signed | None:
+    async def _authenticate(self, check: Check) -> Signed | None:
         now_s = self._clock.time_ns() / 1e9
         try:
             signed = check(self._access.key, now_s)
         except S3Error as error:
             if error.name != "InvalidAccessKeyId":
                 raise
-            await self._access.refresh()  # it may be new
+            await self._access.refresh()  # the key may be new
             signed = check(self._access.key, now_s)
         if signed is None:
             return None
@@ -181,17 +202,17 @@ class Gateway:
 
 
 def refuse(status: int, reason: str, request_id: str) -> Response:
-    """Word what the HTTP service refuses by itself."""
+    """Format a refusal by the HTTP layer as an S3 error response."""
     return refusal(by_http_status(status, reason), "", request_id)
 
 
-def _in_lines(headers: Mapping[str, str]) -> dict[str, str]:
-    """Give what headers can say: queries, forms, rules and programs on a mount can say anything."""
-    return {name: _in_a_line(value) for name, value in headers.items() if _TOKEN.fullmatch(name)}
+def _safe_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Sanitise response headers, which may hold arbitrary text from users and mounts."""
+    return {name: _safe_value(value) for name, value in headers.items() if _TOKEN.fullmatch(name)}
 
 
-def _in_a_line(value: str) -> str:
-    """Give a value as Latin-1 if it is that, else as the bytes of UTF-8, which browsers read."""
+def _safe_value(value: str) -> str:
+    """Encode a header value as Latin-1, or else UTF-8, replacing control characters."""
     if not value.isascii() and max(value) > "\xff":
         value = value.encode("utf-8", "replace").decode("latin-1")
     return value if value.isprintable() else _BREAKS.sub(" ", value).rstrip(" ")

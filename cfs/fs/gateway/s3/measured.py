@@ -1,6 +1,6 @@
-"""Counts what an S3 gateway is asked, and how long it takes until an answer begins.
+"""Collects request counts and time to first byte for an S3 gateway.
 
-By the method of HTTP and the status only: names of buckets and keys are whatever clients ask for.
+The only labels are the HTTP method and status, because clients control bucket names and keys.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ OTHERS = "others"
 
 
 class Meter:
-    """What one gateway was asked."""
+    """Latency and error counters of one S3 gateway."""
 
     def __init__(self) -> None:
         self.requests = {method: Histogram() for method in (*METHODS, OTHERS)}
         self.errors: dict[int, int] = {}
-        """By status, from 400 on."""
+        """Error counts, by HTTP status of 400 or above."""
 
     def wrap(self, answer: Answer) -> Answer:
-        """Give `answer`, counted."""
+        """Wrap an HTTP request handler so that it records metrics."""
 
         async def counted(request: Request) -> Response:
             began = time.perf_counter()
@@ -38,7 +38,7 @@ class Meter:
         return counted
 
     def _count(self, request: Request, began: float, status: int) -> None:
-        took = self.requests.get(request.method, self.requests[OTHERS])
-        took.observe(time.perf_counter() - began)
+        latency = self.requests.get(request.method, self.requests[OTHERS])
+        latency.observe(time.perf_counter() - began)
         if status >= 400:
             self.errors[status] = self.errors.get(status, 0) + 1

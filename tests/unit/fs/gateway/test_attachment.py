@@ -1,4 +1,4 @@
-"""Mounts of users other than root, as Debian has it: `fusermount3` decides what they may."""
+"""Tests of unprivileged mounts through `fusermount3`, with Debian's defaults."""
 
 import errno
 import os
@@ -25,7 +25,7 @@ with socket.socket(fileno=int(os.environ["_FUSE_COMMFD"])) as end:
 
 @pytest.fixture
 def user(tmp_path, monkeypatch):
-    """Be somebody for whom a program in place of `fusermount3` mounts; give fuse.conf."""
+    """Act as an unprivileged user with a fake `fusermount3`; return the fuse.conf path."""
     program = tmp_path / "fusermount3"
     program.write_text(FUSERMOUNT)
     program.chmod(0o755)
@@ -42,13 +42,13 @@ def user(tmp_path, monkeypatch):
         ("mount_max = 9\n  user_allow_other # yes", True), ("user_allow_others\n", False),
     ],
 )  # fmt: skip
-def test_a_user_mounts_for_others_only_where_that_is_allowed(user, text, allowed):
+def test_allow_other_requires_user_allow_other(user, text, allowed):
     if text is not None:
         user.write_text(text)
     assert others_allowed() is allowed
 
 
-def test_a_user_without_privileges_mounts_for_himself(user, tmp_path):
+def test_an_unprivileged_user_mounts_without_allow_other(user, tmp_path):
     with pytest.raises(Refused, match="user_allow_other"):
         mountpoint.attach(str(tmp_path), MountOptions())
     mounted = mountpoint.attach(str(tmp_path), MountOptions(allow_other=others_allowed()))
@@ -56,7 +56,7 @@ def test_a_user_without_privileges_mounts_for_himself(user, tmp_path):
     mounted.leave()
 
 
-def test_a_busy_mount_is_told_apart_from_others_for_users_too(user, tmp_path):
+def test_an_unprivileged_unmount_reports_ebusy(user, tmp_path):
     with pytest.raises(OSError, match="busy") as refused:
         detach(str(tmp_path))
     assert refused.value.errno == errno.EBUSY

@@ -1,4 +1,4 @@
-"""Callers: groups read once a second, root squashed; narrowed tables."""
+"""Tests of caller credentials, root squash, and read-only and subdirectory mounts."""
 
 from __future__ import annotations
 
@@ -23,38 +23,38 @@ def test_groups_of_this_process() -> None:
     assert groups_of(0) == groups_of(1 << 30) == ()
 
 
-def test_groups_are_remembered_for_a_second() -> None:
-    now, asked = 0.0, []
+def test_groups_are_cached_for_a_second() -> None:
+    now, lookups = 0.0, []
 
     def groups(pid: int) -> tuple[int, ...]:
-        asked.append(pid)
+        lookups.append(pid)
         return (pid,)
 
     callers = Callers(groups=groups, now=lambda: now)
     assert callers.of(0, 0, 7) is None
     assert callers.of(1, 2, 7) == Caller(1, 2, (7,))
     assert callers.of(1, 2, 7) == Caller(1, 2, (7,))
-    assert asked == [7]
-    assert callers.of(3, 2, 7) == Caller(3, 2, (7,))  # another user: it changed who it is
+    assert lookups == [7]
+    assert callers.of(3, 2, 7) == Caller(3, 2, (7,))  # the same thread with a new uid
     now = 1.5
     callers.of(1, 2, 7)
-    assert asked == [7, 7, 7]
+    assert lookups == [7, 7, 7]
     assert callers.of(1, 2, 0) == Caller(1, 2)  # a process that is not visible
     for pid in range(2 * REMEMBERED_MAX):
         callers.of(1, 2, pid + 8)
-    assert len(callers._known) <= REMEMBERED_MAX
+    assert len(callers._cache) <= REMEMBERED_MAX
 
 
-def test_a_squashed_root_is_nobody_and_root_group_too() -> None:
+def test_root_squash_maps_uid_0_and_gid_0() -> None:
     callers = Callers(squash=True, groups=lambda pid: (0, 5))
     assert callers.of(0, 0, 7) == Caller(NOBODY, NOBODY)
     assert callers.of(1, 0, 7) == Caller(1, NOBODY, (5,))
 
 
 def request_of(opcode: Opcode, node: int, *fields: int, names: tuple[bytes, ...] = ()) -> Request:
-    made = Request(opcode, 1, node, 0, 0, 0)
-    made.fields, made.names = fields, names
-    return made
+    request = Request(opcode, 1, node, 0, 0, 0)
+    request.fields, request.names = fields, names
+    return request
 
 
 def echo(request: Request) -> Answer:
@@ -64,7 +64,7 @@ def echo(request: Request) -> Answer:
 TABLE = dict.fromkeys(LAYOUTS, echo) | {Opcode.GETATTR: echo, Opcode.OPEN: echo}
 
 
-def test_a_confined_table_serves_what_was_given_by_name() -> None:
+def test_a_subdirectory_mount_serves_only_looked_up_inodes() -> None:
     inodes = Inodes(root=77)
     inodes.looked_up(80)
     table = confined(TABLE, 77, inodes)
@@ -87,7 +87,7 @@ def test_a_confined_table_serves_what_was_given_by_name() -> None:
         table[Opcode.GETATTR](request_of(Opcode.GETATTR, 80))
 
 
-def test_a_read_only_table_opens_to_read_alone() -> None:
+def test_a_read_only_mount_refuses_changes() -> None:
     table = read_only(TABLE)
     assert table[Opcode.OPEN](request_of(Opcode.OPEN, 5, os.O_RDONLY, 0)) != DONE
     for flags in (os.O_WRONLY, os.O_RDWR, os.O_RDONLY | os.O_TRUNC):

@@ -1,4 +1,4 @@
-"""Certificates for programs from outside change while the service runs."""
+"""Tests that HTTPS certificates are reloaded and renewed while a service runs."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ AUTHORITY = Authority.create(b"c" * 16, now_s=NOW_S)
 
 def write(path: Path, name: str) -> None:
     key = new_key()
-    made = AUTHORITY.issue_web(make_request(key), names=[name], now_s=NOW_S)
-    path.with_suffix(".new").write_bytes(key + made)
+    issued = AUTHORITY.issue_web(make_request(key), names=[name], now_s=NOW_S)
+    path.with_suffix(".new").write_bytes(key + issued)
     path.with_suffix(".new").rename(path)
 
 
@@ -41,14 +41,14 @@ def test_a_file_is_read_again_when_it_changes(tmp_path: Path) -> None:
     assert certificate.context() is second
     write(file, "three.example")
     assert certificate.context() is not second
-    with pytest.raises(Malformed, match="gives no certificate with its key"):
+    with pytest.raises(Malformed, match="cannot load a certificate and its key"):
         FileCertificate(Path(shutil.copy(os.devnull, tmp_path / "empty")), None)
 
 
-def test_a_certificate_for_https_makes_nobody_a_member() -> None:
-    made = AUTHORITY.issue_web(make_request(new_key()), names=["a.example", "::1"], now_s=NOW_S)
+def test_an_https_certificate_grants_no_cluster_membership() -> None:
+    issued = AUTHORITY.issue_web(make_request(new_key()), names=["a.example", "::1"], now_s=NOW_S)
     with pytest.raises(Refused, match="names no member"):
-        subject_of(made)
+        subject_of(issued)
     for names in ([], ["a b"], ["cfs://x/meta/m1"], ["a"] * 65):
         with pytest.raises(Malformed):
             AUTHORITY.issue_web(make_request(new_key()), names=names, now_s=NOW_S)
@@ -59,21 +59,21 @@ class Clock:
         return int(trio.current_time() * 1e9)
 
 
-def test_the_cluster_renews_in_time_and_when_its_authority_changes() -> None:
-    made_at: list[float] = []
+def test_the_certificate_is_renewed_on_schedule_and_when_the_ca_changes() -> None:
+    issued_at: list[float] = []
     authority = 1
     reachable = True
 
-    async def ask(request: MakeWebCertificate) -> WebCertificate:
+    async def issue(request: MakeWebCertificate) -> WebCertificate:
         if not reachable:
             raise Unavailable("no root leader")
-        made_at.append(trio.current_time())
-        made = AUTHORITY.issue_web(request.csr, names=request.names, now_s=NOW_S)
-        return WebCertificate(certificate=made)
+        issued_at.append(trio.current_time())
+        issued = AUTHORITY.issue_web(request.csr, names=request.names, now_s=NOW_S)
+        return WebCertificate(certificate=issued)
 
     async def main() -> None:
         nonlocal authority, reachable
-        certificate = ClusterCertificate(["a.example"], ask, lambda: authority, Clock())
+        certificate = ClusterCertificate(["a.example"], issue, lambda: authority, Clock())
         async with trio.open_nursery() as nursery:
             await nursery.start(certificate.run)
             first = certificate.context()
@@ -84,10 +84,10 @@ def test_the_cluster_renews_in_time_and_when_its_authority_changes() -> None:
             assert certificate.context() is first
             reachable = True
             await trio.sleep(120)
-            assert len(made_at) == 2
+            assert len(issued_at) == 2
             authority = 2
             await trio.sleep(120)
-            assert len(made_at) == 3
+            assert len(issued_at) == 3
             assert certificate.context() is not first
             nursery.cancel_scope.cancel()
 

@@ -1,4 +1,4 @@
-"""When a lease may be given back while the kernel drops its pages."""
+"""Tests of when a lease may be released during kernel cache invalidation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 
 class Kernel:
-    """Drops attributes at once, and pages when they are unlocked."""
+    """A fake kernel that drops attributes immediately, and pages once they are unlocked."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[int, bool]] = []
@@ -36,19 +36,19 @@ def test_waits_for_pages_unless_a_write_holds_one() -> None:
         kernel, _, invalidator = await begin()
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
-            given = trio.Event()
+            released = trio.Event()
 
-            async def give() -> None:
+            async def release() -> None:
                 await invalidator.invalidate(7)
-                given.set()
+                released.set()
 
-            nursery.start_soon(give)
+            nursery.start_soon(release)
             while (7, False) not in kernel.calls:  # noqa: ASYNC110 a thread makes the call
                 await trio.sleep(0.001)
-            assert not given.is_set()
+            assert not released.is_set()
             assert invalidator.pending(7)
             invalidator.write_begins(7)
-            await given.wait()  # the write may be waiting for the lease: attributes are enough
+            await released.wait()  # the write may be waiting for the lease: attributes are enough
             assert kernel.calls[0] == (7, True)
             settled = trio.Event()
 
@@ -58,7 +58,7 @@ def test_waits_for_pages_unless_a_write_holds_one() -> None:
 
             nursery.start_soon(read)
             await trio.testing.wait_all_tasks_blocked()
-            assert not settled.is_set()  # nobody is given attributes before the pages are gone
+            assert not settled.is_set()  # attributes are withheld until the pages are gone
             invalidator.write_ends(7)
             kernel.unlocked.set()
             await settled.wait()
@@ -106,7 +106,7 @@ def test_unknown_inodes_and_a_stopped_mount_need_nothing() -> None:
     trio.run(main)
 
 
-def test_closed_files_are_let_go_of_together_and_keep_their_pages() -> None:
+def test_closed_files_are_invalidated_in_a_batch_and_keep_their_pages() -> None:
     async def main() -> None:
         kernel, _, invalidator = await begin(*range(10, 30))
         async with trio.open_nursery() as nursery:
@@ -115,19 +115,19 @@ def test_closed_files_are_let_go_of_together_and_keep_their_pages() -> None:
             while (10, False) not in kernel.calls:  # noqa: ASYNC110 a thread makes the call
                 await trio.sleep(0.001)
             kernel.calls.clear()
-            let_go = trio.Event()
+            released = trio.Event()
 
-            async def give() -> None:
+            async def release() -> None:
                 await invalidator.let_go([*range(10, 30), 99])
-                let_go.set()
+                released.set()
 
-            nursery.start_soon(give)
+            nursery.start_soon(release)
             while (29, True) not in kernel.calls:  # noqa: ASYNC110 as above
                 await trio.sleep(0.001)
             assert kernel.calls == [(ino, True) for ino in range(11, 30)]
-            assert not let_go.is_set()  # a recall of one of them is not over
+            assert not released.is_set()  # the recall of inode 10 is still in flight
             kernel.unlocked.set()
-            await let_go.wait()
+            await released.wait()
             await invalidator.stop(lambda: None)
             await invalidator.let_go([11])
             assert len(kernel.calls) == 19
@@ -147,7 +147,7 @@ def test_pages_are_kept_under_one_lease_only() -> None:
     assert not inodes.may_keep(7, 2)
 
 
-def test_pages_are_dropped_after_what_was_being_put_there() -> None:
+def test_invalidation_waits_for_an_in_flight_store() -> None:
     async def main() -> None:
         kernel, inodes, _ = await begin()
         arriving = threading.Event()
@@ -177,12 +177,12 @@ def test_pages_are_dropped_after_what_was_being_put_there() -> None:
     trio.run(main)
 
 
-def test_a_page_that_is_being_put_there_goes_before_a_larger_size_is_told():
-    """Dropped before it came, it would stay, with the kernel's zeroes behind its end."""
-    done, going_on = [], threading.Event()
+def test_an_in_flight_padded_page_is_dropped_before_a_larger_size_is_reported():
+    """A page invalidated before its store arrived would stay cached with its zero padding."""
+    done, proceed = [], threading.Event()
 
     def store(_ino, _offset, _data):
-        assert going_on.wait(20)
+        assert proceed.wait(20)
         done.append("stored")
 
     async def main():
@@ -196,7 +196,7 @@ def test_a_page_that_is_being_put_there_goes_before_a_larger_size_is_told():
             assert invalidator.hides(7, 200)
             nursery.start_soon(invalidator.grown, 7, 200)
             await trio.testing.wait_all_tasks_blocked(0.01)
-            going_on.set()
+            proceed.set()
         assert not invalidator.hides(7, 200)
 
     trio.run(main)

@@ -1,4 +1,4 @@
-"""Mounts are found by any path that leads to them, whatever bytes it has."""
+"""Tests that mounts are found by any equivalent path, containing any bytes."""
 
 import os
 
@@ -16,13 +16,13 @@ NAMES = [
 
 
 def escaped(path: bytes) -> bytes:
-    """As `mangle` in fs/proc_namespace.c does."""
+    """Escape a path like `mangle` in Linux's fs/proc_namespace.c."""
     return b"".join(b"\\%03o" % c if c in b" \t\n\\#" else bytes([c]) for c in path)
 
 
 @pytest.fixture
 def place(tmp_path, monkeypatch):
-    """A directory, and what makes the kernel's table name mounts there."""
+    """A directory, and a function that writes a fake kernel mount table."""
     table = tmp_path / "mountinfo"
     monkeypatch.setattr(mount_table, "TABLE", table)
 
@@ -43,7 +43,7 @@ def place(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_any_name_and_any_way_to_write_it(place, name):
+def test_a_mount_is_found_by_any_spelling_of_its_path(place, name):
     directory, write = place
     point = directory / os.fsdecode(name)
     (point / "in").mkdir(parents=True)
@@ -54,20 +54,20 @@ def test_any_name_and_any_way_to_write_it(place, name):
     text = os.fsdecode(name)
     ways = [point, text, f"./{text}/", f"far//../{text}", "link", "link/", f"../p/{text}/in/.."]
     for way in (*ways, "far/up/.."):
-        found = mount_at(way)
-        assert found is not None, way
-        assert (found.point, found.device, found.kind) == (str(point), "0:42", "fuse.cfs")
-        assert found.source == "cfs:a b"
+        mount = mount_at(way)
+        assert mount is not None, way
+        assert (mount.point, mount.device, mount.kind) == (str(point), "0:42", "fuse.cfs")
+        assert mount.source == "cfs:a b"
     assert mount_at(point / "in") is None
     assert mount_at("far") is None
     for inside, shown in (("link/in", "/in"), ("link/new/file", "/new/file"), ("link/", "/")):
-        here = mounted.place_of(inside)
-        assert (here.root, here.inside) == (point, shown)
+        location = mounted.place_of(inside)
+        assert (location.root, location.inside) == (point, shown)
     with pytest.raises(Refused, match="not on a mounted CFS"):
         mounted.place_of("far/up")  # the link itself, not where it leads
 
 
-def test_a_stack_of_mounts_and_what_lies_below_its_top(place):
+def test_stacked_mounts_and_submounts(place):
     directory, write = place
     point = directory / "m"
     (point / "inner" / "most").mkdir(parents=True)
@@ -79,11 +79,11 @@ def test_a_stack_of_mounts_and_what_lies_below_its_top(place):
     assert [mount.number for mount in below(point)] == [6, 5]
 
 
-def test_links_in_a_circle_and_a_directory_that_was_removed(place, monkeypatch):
+def test_symlink_loops_and_a_removed_working_directory(place, monkeypatch):
     directory, _ = place
     (directory / "a").symlink_to("b")
     (directory / "b").symlink_to("a")
-    with pytest.raises(Refused, match="too many links"):
+    with pytest.raises(Refused, match="too many levels of symbolic links"):
         resolved("a/c")
     gone = directory / "gone"
     gone.mkdir()
@@ -95,7 +95,7 @@ def test_links_in_a_circle_and_a_directory_that_was_removed(place, monkeypatch):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_client_of_a_mount_is_found_in_the_users_table(tmp_path, monkeypatch, name):
+def test_the_client_directory_is_found_in_utab(tmp_path, monkeypatch, name):
     table = tmp_path / "utab"
     monkeypatch.setattr(user_table, "TABLE", table)
     point = b"/mnt/" + name

@@ -1,4 +1,4 @@
-"""Requests that the kernel allowed on facts that another client has changed since."""
+"""Tests of permission rechecks when the kernel decided on outdated attributes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Origin(NamedTuple):
     pid: int = 0
 
 
-def test_a_request_without_a_user_is_its_threads() -> None:
+def test_a_request_without_a_uid_uses_its_threads_credentials() -> None:
     callers = Callers()
     own = Caller(os.geteuid(), os.getegid(), tuple(os.getgroups())) if os.geteuid() else None
     assert callers.of(NO_ID, NO_ID, os.getpid()) == own
@@ -40,8 +40,8 @@ def test_a_create_that_loses_a_race_opens_only_what_its_caller_may() -> None:
             await permissions.create_file(Origin(8, 8), (ROOT_INO, b"f"), 0o644, flags, 0)
         assert await other.read_file("/f") == b"secret"
         await permissions.create_file(Origin(7, 7), (ROOT_INO, b"f"), 0o644, flags, 0)
-        _, made = await permissions.create_file(Origin(8, 9), (ROOT_INO, b"g"), 0o644, flags, 0)
-        assert (made.uid, made.gid) == (8, 9)
+        _, created = await permissions.create_file(Origin(8, 9), (ROOT_INO, b"g"), 0o644, flags, 0)
+        assert (created.uid, created.gid) == (8, 9)
 
     run(scenario, seeds=1)
 

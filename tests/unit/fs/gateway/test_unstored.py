@@ -1,4 +1,4 @@
-"""What a command hears of a client that has not stored everything."""
+"""Tests of the report on a client's uncommitted changes."""
 
 import math
 import os
@@ -14,8 +14,8 @@ from cfs.fs.gateway.unstored import GIVE_UP, TELL, Desk, Unstored, ask
 from tests.unit.fs.client.world import World, run
 
 
-async def asked(directory: Path, order: bytes = TELL) -> Unstored | None:
-    """Ask as a command does, in a thread: the scenario's time stands still for it."""
+async def query_in_thread(directory: Path, order: bytes = TELL) -> Unstored | None:
+    """Query the daemon from a thread, as a command does, with the mock clock stopped."""
     clock = trio.lowlevel.current_clock()
     assert isinstance(clock, trio.testing.MockClock)
     clock.autojump_threshold = math.inf
@@ -25,7 +25,7 @@ async def asked(directory: Path, order: bytes = TELL) -> Unstored | None:
         clock.autojump_threshold = 0
 
 
-def test_files_are_named_with_what_they_lack(tmp_path):
+def test_the_report_lists_dirty_files_and_bytes(tmp_path):
     async def scenario(world: World) -> None:
         files = await world.client("a")
         directory = await files.mkdir(1, "Größe".encode(), 0o755)
@@ -47,25 +47,25 @@ def test_files_are_named_with_what_they_lack(tmp_path):
             if world.shared.leader is None:
                 raise DeadlineExceeded("no leader", refused=True)
 
-        desk = Desk(tmp_path, files.client, 1, probe=probe, give_up=given_up.set)
-        await world.nursery.start(desk.run)
+        server = Desk(tmp_path, files.client, 1, probe=probe, give_up=given_up.set)
+        await world.nursery.start(server.run)
         for order in (TELL, GIVE_UP):
-            said = await asked(tmp_path, order)
-            assert said == Unstored(
+            report = await query_in_thread(tmp_path, order)
+            assert report == Unstored(
                 size=3005, files=("Größe/lat".encode() + b"\xe9n", "Größe/b".encode()), count=2,
-                changes=said.changes, cause="no leader", refused=True,
+                changes=report.changes, cause="no leader", refused=True,
             )  # fmt: skip
             assert given_up.is_set() is (order == GIVE_UP)
-        text = described(said, Path("/mnt"))
+        text = described(report, Path("/mnt"))
         assert text.startswith("2.935 KiB of 2 files (/mnt/Größe/lat\udce9n, /mnt/Größe/b)")
         world.lead(2)
         await files.sync()
-        assert not await asked(tmp_path)
+        assert not await query_in_thread(tmp_path)
 
     run(scenario)
 
 
-def test_a_daemon_that_does_not_answer_is_no_error(tmp_path):
+def test_an_unreachable_daemon_is_not_an_error(tmp_path):
     assert ask(tmp_path) is None
     assert ask(tmp_path / "missing") is None
     assert not msgspec.msgpack.decode(msgspec.msgpack.encode({}), type=Unstored)

@@ -1,29 +1,30 @@
-"""The second FUSE binding: the kernel's protocol, read on /dev/fuse by trio, in Python alone.
+"""The default FUSE binding: the kernel protocol on /dev/fuse, in pure Python on trio.
 
-opcodes      the one table: every request, its layout
-flags        the bits of INIT, OPEN, SETATTR and the rest
-message      bytes to a request, an answer to bytes
-replies      what every handler builds answers from: attributes and their lifetimes
-attributes   handlers of attributes, extended ones, the file system's figures
-names        handlers of names
-whiteout     names that move and leave a whiteout
-directories  handlers of listings
-contents     handlers of open files
-spans        handlers of locks, holes, seeks and copies, as far as `Files` has them
-controls     CFS's own calls: ioctl
+opcodes      every request type and its layout
+flags        the flag bits of INIT, OPEN, SETATTR and other requests
+message      decodes requests and encodes replies
+replies      state shared by the handlers, and the kernel's cache timeouts
+attributes   handlers for attributes, extended attributes and statfs
+names        handlers for lookups and namespace changes
+whiteout     RENAME_WHITEOUT, for overlayfs
+directories  handlers for directory listings
+contents     handlers for open files
+spans        handlers for locks, fallocate, lseek and copy_file_range
+controls     the ioctl handler
 file_flags   the ioctls of lsattr and chattr
-operations   the table of handlers
-measured     a table that counts, for a mount that is watched
-narrowed     tables for mounts of a sub-directory, and without changes
-notify       tells the kernel what to drop
-signals      whether a caller is being killed
-entries      how long the kernel may keep names
-changing     has the kernel ask for names that a shard is about to change
-retries      whether a caller comes again after ESTALE
+operations   the dispatch table
+metering     wraps the dispatch table to collect metrics
+restrictions wraps the dispatch table for subdirectory and read-only mounts
+prefetch     fills the page cache around random reads
+notify       sends cache notifications to the kernel
+signals      detects callers that are being killed
+entries      timeouts and expiry of the kernel's cached directory entries
+revalidation forces lookups of directory entries that a shard is about to change
+retries      detects whether the kernel retries a call after ESTALE
 reopening    makes the second attempt at an open succeed
-session      INIT, the read loop, requests that wait, interrupts
-relay        requests that outlast the process that has read them
-mountpoint   mount(2), or fusermount3 for others than root; the end of a mount
-door         gives a live mount to another process
+session      INIT, the read loop, blocked requests and interrupts
+relay        carries blocked lock requests across a handover
+mountpoint   mounts with mount(2) or fusermount3, and unmounts
+handover     passes a live mount to another process
 mount        serves `Files` at a mount point
 """

@@ -1,15 +1,15 @@
-"""Fills the kernel's page cache around random reads.
+"""Prefetches the regions around random reads into the kernel's page cache.
 
-A small read costs a whole chunk from storage. Once those of a file have cost a good part of reading
-it all, regions that several of them fell into are read in one go and given to the kernel (STORE):
-what is read there next asks nobody, and a database that is looked up here and there is soon read at
-memory speed. Two regions at a time; a file that could push everything else out of memory is left
-alone. See `docs/design/mount.md`.
+A small read fetches a whole chunk from storage. Once a file's small reads have cost a significant
+fraction of reading it all, each region with several hits is read in one request and passed to the
+kernel (STORE). Later reads there never reach the daemon, so a randomly accessed database soon reads
+at memory speed. Two regions are fetched at a time, and files large enough to evict everything else
+from memory are skipped. See `docs/design/mount.md`.
 
-What is given to the kernel must still be true when it arrives. Other machines: it goes only under
-the lease it was read under, and a recall waits for it (`Invalidator`). This machine: not while
-anybody has the file open for writing; whoever has opened it so, or has cut it, is answered when
-what was begun before is over (`over`).
+Prefetched data must still be current when it reaches the kernel. Against remote writers, it is
+stored only under the lease that it was read under, and a recall waits for the store
+(`Invalidator`). Against local writers, no prefetch starts while the file is open for writing, and
+an open for writing or a truncate is answered only after earlier prefetches finish (`wait_idle`).
 """
 
 from __future__ import annotations
@@ -29,93 +29,93 @@ _LOG = structlog.get_logger()
 
 REGION_BYTES = 4 << 20
 SMALL_BYTES = 64 << 10
-"""Reads up to this long count: longer ones are of a kernel that reads ahead by itself."""
+"""The largest read that counts as random. Larger reads come from kernel readahead."""
 READS = 3
-"""So many in a region, before it is filled."""
+"""Number of reads in a region that triggers its prefetch."""
 READS_EACH = 1
-"""So many for each region of the file on average, before any is: a tenth of what all would cost."""
-AT_ONCE = 2
-"""One is fetched while the other is given to the kernel."""
+"""Average reads per region before a file is prefetched: a tenth of a full read's cost."""
+CONCURRENCY = 2
+"""Concurrent prefetches: one region is fetched while another is passed to the kernel."""
 REGIONS_MAX = 4096
-"""Regions that are remembered."""
+"""Maximum number of regions whose reads are counted."""
 MEMORY_PART = 4
-"""A file longer than this part of the machine's memory is left alone."""
+"""Files larger than physical memory divided by this number are not prefetched."""
 
 
 class Around:
-    """Remembers where random reads fell, and fills regions in a task of its own."""
+    """Counts random reads by region and prefetches hot regions in the background."""
 
     def __init__(self, files: Files, invalidator: Invalidator) -> None:
         self._files = files
         self._invalidator = invalidator
         self._reads: Counter[tuple[int, int]] = Counter()
-        """By inode and region."""
+        """Read counts, by inode and region."""
         self._reads_of: Counter[int] = Counter()
         self._filling: Counter[int] = Counter()
-        """By inode, regions."""
+        """Number of in-flight prefetches, by inode."""
         self._ended = trio.Event()
-        self._turns = trio.Semaphore(AT_ONCE)
+        self._slots = trio.Semaphore(CONCURRENCY)
         self._storing = trio.Lock()
-        self._wanted: dict[tuple[int, int], int] = {}
-        """Handles to read through, by inode and region; the newest last."""
+        self._queued: dict[tuple[int, int], int] = {}
+        """Queued prefetches, newest last: the file handle to read, by inode and region."""
         self._more = trio.Event()
         self.paused = False
-        """Nothing is begun."""
+        """No new prefetch starts while this is set."""
         self._size_max = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MEMORY_PART
 
     def fetched(self, ino: int, fh: int, offset: int, size: int) -> None:
-        """Note a read whose bytes had to be fetched."""
+        """Record a read that missed the client's cache."""
         if size > SMALL_BYTES or self.paused:
             return
         region = (ino, offset // REGION_BYTES)
         self._reads[region] += 1
         self._reads_of[ino] += 1
-        if self._reads[region] >= READS and self._is_worth(ino):
-            self._wanted[region] = fh
+        if self._reads[region] >= READS and self._is_worthwhile(ino):
+            self._queued[region] = fh
             self._more.set()
         if len(self._reads) > REGIONS_MAX:
-            for remembered in (self._reads, self._reads_of, self._wanted):
+            for remembered in (self._reads, self._reads_of, self._queued):
                 remembered.clear()
 
-    def _is_worth(self, ino: int) -> bool:
+    def _is_worthwhile(self, ino: int) -> bool:
         attr = self._files.try_getattr(ino)
         if attr is None or attr.size > self._size_max:
             return False
         return self._reads_of[ino] * REGION_BYTES >= attr.size * READS_EACH
 
     def busy(self, ino: int) -> bool:
-        """Tell whether a file's pages are being filled."""
+        """Return whether a file is being prefetched."""
         return self._filling[ino] > 0
 
     async def over(self, ino: int) -> None:
-        """Return when a file's pages are not being filled."""
+        """Wait until a file has no prefetch in flight."""
         while self._filling[ino]:
             await self._ended.wait()
 
     async def pause(self) -> None:
-        """Begin nothing more until `paused` is taken back; return when nothing is under way."""
+        """Suspend prefetching until `paused` is cleared, and wait for in-flight prefetches."""
         self.paused = True
-        self._wanted.clear()
+        self._queued.clear()
         for ino in list(self._filling):
             await self.over(ino)
 
     async def run(self) -> None:
-        """Fill what is wanted, until cancelled."""
+        """Prefetch queued regions until cancelled."""
         async with open_tasks() as nursery:
             while True:
-                await self._turns.acquire()
-                while not self._wanted:
+                await self._slots.acquire()
+                while not self._queued:
                     self._more = trio.Event()
                     await self._more.wait()
-                (ino, region), fh = self._wanted.popitem()
+                (ino, region), fh = self._queued.popitem()
                 del self._reads[ino, region]
                 self._filling[ino] += 1
-                nursery.start_soon(self._take_turn, ino, fh, region * REGION_BYTES)
+                nursery.start_soon(self._prefetch, ino, fh, region * REGION_BYTES)
 
-    async def _take_turn(self, ino: int, fh: int, offset: int) -> None:
+    async def _prefetch(self, ino: int, fh: int, offset: int) -> None:
         try:
             await self._fill(ino, fh, offset)
-        except CfsError as error:  # closed meanwhile, or whoever reads it meets the error
+        except CfsError as error:  # the file was closed, or its reader will get the same error
             _LOG.debug("region_not_filled", ino=ino, error=str(error))
         finally:
             self._filling[ino] -= 1
@@ -123,7 +123,7 @@ class Around:
                 del self._filling[ino]
             self._ended.set()
             self._ended = trio.Event()
-            self._turns.release()
+            self._slots.release()
 
     async def _fill(self, ino: int, fh: int, offset: int) -> None:
         files = self._files

@@ -1,11 +1,11 @@
-"""Handlers of attributes, extended attributes and the figures of the file system.
+"""FUSE handlers for attributes, extended attributes and file system statistics.
 
-The kernel leaves to us to take set-user-id, set-group-id and file capabilities away from a file
-that is written, truncated or given to somebody else (HANDLE_KILLPRIV_V2): it would otherwise ask
-for `security.capability` before every write. Write and truncate tell whether the caller may keep
-the two bits; a change of owner never may. A SETATTR of nothing is a change to the owner it has.
+With HANDLE_KILLPRIV_V2 the daemon must clear set-user-id, set-group-id and file capabilities on
+write, truncate and chown. Without it, the kernel would request `security.capability` before every
+write. Write and truncate requests state whether the caller may keep the two bits; a chown never
+keeps them. A SETATTR with no fields is a chown to the current owner.
 
-Access lists are extended attributes to the kernel, which keeps them as long as the attributes.
+The kernel treats ACLs as extended attributes and caches them as long as the inode's attributes.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ class _Values(TypedDict):
 
 
 class Attributes(Handlers):
-    """Attribute handlers."""
+    """FUSE handlers for inode attributes, extended attributes and statfs."""
 
     extended_setxattr = False
     """The kernel sends SETXATTR in the layout of `Init.SETXATTR_EXT`."""
 
     def getattr(self, request: Request) -> Answer:
-        """GETATTR."""
+        """Handle the FUSE GETATTR request."""
         ino = request.node
         if not self.invalidator.pending(ino):
             attr = self.files.try_getattr(ino)
@@ -77,23 +77,23 @@ class Attributes(Handlers):
         attr = await self._settled(ino)
         dropped = dropped or self.invalidator.hides(ino, attr.size)
         await self.invalidator.grown(ino, attr.size)
-        doubtful = dropped or self.replies.overtaken(ino, began)
-        if fh is not None and stat.S_ISREG(attr.mode) and doubtful:
-            await self._lengthen(ino, fh, attr.size)
+        discarded = dropped or self.replies.overtaken(ino, began)
+        if fh is not None and stat.S_ISREG(attr.mode) and discarded:
+            await self._force_size(ino, fh, attr.size)
         return self.attributes(attr)
 
     async def _settled(self, ino: int) -> Attr:
-        """Give attributes once the kernel has no pages of before them."""
+        """Return an inode's attributes once the kernel has dropped its stale pages."""
         if self.invalidator.pending(ino):
             await self.invalidator.settled(ino)
         return await self.files.getattr(ino)
 
-    async def _lengthen(self, ino: int, fh: int, size: int) -> None:
-        """Have the kernel know how long a file is, where it will not believe the answer.
+    async def _force_size(self, ino: int, fh: int, size: int) -> None:
+        """Force the kernel to learn a file's size when it would discard the GETATTR reply.
 
-        It leaves attributes out of account that it asked for before pages were dropped or others
-        were taken in, and a read(2) that asked would end where the file ended before. The last
-        page, given to it, says the size too.
+        The kernel discards attributes that it requested before an invalidation or before it
+        accepted other attributes. The read(2) that requested them would then stop at the old end of
+        file. Storing the last page also updates the size.
         """
         start = max(0, size - 1) // PAGE * PAGE
         data = await self.files.read(fh, start, size - start)
@@ -103,7 +103,7 @@ class Attributes(Handlers):
             await self.invalidator.store(ino, start, data)
 
     def statx(self, request: Request) -> Answer:
-        """STATX: what GETATTR gives, and the time of birth."""
+        """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
         return self._statx(request.node)
 
     async def _statx(self, ino: int) -> bytes:
@@ -113,11 +113,11 @@ class Attributes(Handlers):
         return message.statx(attr, self.attr_s(ino))
 
     def setattr(self, request: Request) -> Answer:
-        """SETATTR."""
+        """Handle the FUSE SETATTR request."""
         ino, valid = request.node, request.fields[0]
         values = self._values(request.fields)
         plain = valid & _SETTABLE and not valid & _SIZE
-        if valid & _OWNER:  # which takes privileges away, where there are any
+        if valid & _OWNER:  # chown clears set-id bits and capabilities
             plain = plain and not valid & _MODE and not self.privileged(ino, ids=True)
         if plain and self.permissions.is_decided(ino, values["mode"]):
             changed = self.files.try_setattr(ino, **values, caller=self.caller(request))
@@ -136,7 +136,7 @@ class Attributes(Handlers):
             "gid": gid if valid & _GID else None,
             "atime_ns": _stamp(valid, _ATIME, _ATIME_NOW, atime * _NS + atime_ns, now),
             "mtime_ns": _stamp(valid, _MTIME, _MTIME_NOW, mtime * _NS + mtime_ns, now),
-            "now": _of_now(valid),
+            "now": _sets_current_time(valid),
         }
 
     async def _setattr(self, request: Request, values: _Values) -> bytes:
@@ -160,7 +160,7 @@ class Attributes(Handlers):
         if drop_ids and not squash:
             await permissions.drop_group_id(request, ino)
         if valid & _SIZE:
-            opened = valid & _FH and self.files.handle(fh).writes  # and so decided then
+            opened = valid & _FH and self.files.handle(fh).writes  # permission was checked at open
             changed = await change(None if opened else self.caller(request))
         else:
             changed = await permissions.as_owner(
@@ -177,16 +177,19 @@ class Attributes(Handlers):
     # --- privileges
 
     def privileged(self, ino: int, *, ids: bool) -> bool:
-        """Tell whether a write may have to take privileges away first; False is certain."""
+        """Return whether a write may need to clear set-id bits or capabilities first.
+
+        True may be a false positive; False is certain.
+        """
         node = self.files.client.inodes.get(ino)
         if node is None or node.attr is None or node.xattr_names is None:
             return True
         return (ids and bool(node.attr.mode & _SET_IDS)) or access.CAPABILITY in node.xattr_names
 
     async def strip(self, ino: int, writer: Origin | None = None) -> None:
-        """Take a file's capabilities away and, for an unprivileged `writer`, its set-id bits.
+        """Clear a file's capabilities and, for an unprivileged `writer`, its set-id bits.
 
-        Set-group-id of what its group may not execute stays if the writer is in that group.
+        A file without group execute permission keeps set-group-id if the writer is in its group.
         """
         attr = await self.files.getattr(ino)
         await self._strip_capability(attr)
@@ -207,7 +210,7 @@ class Attributes(Handlers):
     # --- extended attributes
 
     def getxattr(self, request: Request) -> Answer:
-        """GETXATTR: size 0 asks how long it is."""
+        """Handle the FUSE GETXATTR request; a size of 0 queries the value's length."""
         size, ino, name = request.fields[0], request.node, request.names[0]
         caller = self.caller(request)
         value = self.files.try_getxattr(ino, name, caller=caller)
@@ -217,7 +220,7 @@ class Attributes(Handlers):
         return _sized(await self.files.getxattr(ino, name, caller=caller), size)
 
     def listxattr(self, request: Request) -> Answer:
-        """LISTXATTR."""
+        """Handle the FUSE LISTXATTR request."""
         names = self.files.try_listxattr(request.node)
         return self._listxattr(request) if names is None else self._listed(request, names)
 
@@ -228,7 +231,7 @@ class Attributes(Handlers):
         return _sized(_joined(self.permissions.visible(request, names)), request.fields[0])
 
     def setxattr(self, request: Request) -> Answer:
-        """SETXATTR."""
+        """Handle the FUSE SETXATTR request."""
         (size, flags), name, data = request.fields, request.names[0], bytes(request.data)
         drops = None
         if self.extended_setxattr:
@@ -246,7 +249,7 @@ class Attributes(Handlers):
         return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
 
     def removexattr(self, request: Request) -> Answer:
-        """REMOVEXATTR."""
+        """Handle the FUSE REMOVEXATTR request."""
         ino, name = request.node, request.names[0]
 
         async def change(caller: Caller | None) -> None:
@@ -257,7 +260,7 @@ class Attributes(Handlers):
     # --- the file system
 
     def statfs(self, request: Request) -> Answer:
-        """STATFS."""
+        """Handle the FUSE STATFS request."""
         return self._statfs(request.node)
 
     async def _statfs(self, node: int) -> bytes:
@@ -269,7 +272,7 @@ class Attributes(Handlers):
         )  # fmt: skip
 
     def syncfs(self, request: Request) -> Answer:
-        """SYNCFS: commit everything."""
+        """Handle the FUSE SYNCFS request by committing all changes."""
         del request
         return self._syncfs()
 
@@ -284,8 +287,8 @@ def _stamp(valid: int, given: int, now: int, value: int, clock: int) -> int | No
     return value if valid & given else None
 
 
-def _of_now(valid: int) -> bool:
-    """Tell whether every time that is given is the present one."""
+def _sets_current_time(valid: int) -> bool:
+    """Return whether a SETATTR sets timestamps, and all of them to the current time."""
     times = valid & (_ATIME | _MTIME)
     nows = (_ATIME if valid & _ATIME_NOW else 0) | (_MTIME if valid & _MTIME_NOW else 0)
     return bool(times) and not times & ~nows

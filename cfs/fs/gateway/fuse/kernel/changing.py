@@ -1,16 +1,15 @@
-"""Names that a shard is about to change: the kernel has to ask for them until that is answered.
+"""Forces the kernel to look up directory entries while a shard is changing them.
 
-A change is in effect before its answer is here, and others can see it by then. INVAL_ENTRY cannot
-end what the kernel has of such a name: it takes the directory's lock, which the request holds. But
-the kernel tries a system call that is answered ESTALE once more, and looks up every name on its
-paths then, however long it was to live. So a request whose names have life left is refused once,
-before anything is sent, and they get no new life before the change is over. Callers inside the
-kernel do not try again (`retries`): for them it waits until those names have lived.
+A change takes effect, and is visible to other clients, before its reply arrives here. INVAL_ENTRY
+cannot invalidate the cached entry, because it needs the directory lock that the request holds.
+However, the kernel retries a system call once after ESTALE, and then looks up every path component
+regardless of its timeout. A request whose entries are still cached is therefore refused once,
+before anything is sent, and those entries are not cached again until the change completes.
+In-kernel callers do not retry (`retries`), so their requests wait for the entries to expire.
 
-bind(2) of a socket is not tried again, so its name is not asked for: nobody reaches the socket
-before that is answered anyway.
+bind(2) is not retried either, and is exempt: the socket is unreachable until the reply anyway.
 
-What is answered ahead of the shard is answered before anybody sees it, and needs none of this.
+An asynchronous operation is answered before any other client can see it, and needs none of this.
 """
 
 from __future__ import annotations
@@ -26,30 +25,33 @@ from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 from cfs.fs.gateway.fuse.kernel.replies import Answer, Handler, Later
 from cfs.fs.gateway.fuse.kernel.retries import tries_again
 
-_ONE = (
+_ONE_ENTRY = (
     Opcode.CREATE, Opcode.MKNOD, Opcode.MKDIR, Opcode.SYMLINK, Opcode.LINK, Opcode.UNLINK,
     Opcode.RMDIR,
 )  # fmt: skip
-_TWO = (Opcode.RENAME, Opcode.RENAME2)
+_TWO_ENTRIES = (Opcode.RENAME, Opcode.RENAME2)
 
 
 def asked_anew(
     table: dict[int, Handler], entries: Entries, reopening: Reopening
 ) -> dict[int, Handler]:
-    """Have the kernel ask for a name for as long as one of these handlers waits for its change."""
+    """Wrap the namespace handlers so that entries stay uncached while a shard changes them."""
     return table | {
-        int(o): _ask(table[o], entries, reopening, two=o in _TWO) for o in (*_ONE, *_TWO)
+        int(o): _revalidating(table[o], entries, reopening, two=o in _TWO_ENTRIES)
+        for o in (*_ONE_ENTRY, *_TWO_ENTRIES)
     }
 
 
-def _ask(handler: Handler, entries: Entries, reopening: Reopening, *, two: bool) -> Handler:
+def _revalidating(
+    handler: Handler, entries: Entries, reopening: Reopening, *, two: bool
+) -> Handler:
     def names_of(request: Request) -> list[Name]:
         names = [(request.node, request.names[0])]
         if two:
             names.append((request.fields[0], request.names[1]))
         return names
 
-    def ask(request: Request) -> Answer:
+    def handle(request: Request) -> Answer:
         later = None
         again = reopening.arrived(request.pid) is not None and request.opcode == Opcode.CREATE
         try:
@@ -73,7 +75,7 @@ def _ask(handler: Handler, entries: Entries, reopening: Reopening, *, two: bool)
 
         return _change(later, entries, names_of(request), pid, retried)
 
-    return ask
+    return handle
 
 
 def _makes_socket(request: Request) -> bool:
@@ -91,5 +93,5 @@ async def _change(
     finally:
         if not begun:
             with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
-                change.close()  # and with it what it would have waited for, never begun either
+                change.close()  # also discards the unstarted coroutine that it would have awaited
         entries.changed(names)

@@ -1,10 +1,11 @@
-"""Handlers of open files.
+"""FUSE handlers for open files.
 
-The bytes of a large write become dirty where they landed, those of a small one are copied into the
-dirty buffer; a read whose bytes are here is answered from them: no task, no other copy. Files
-opened to append bypass the page cache: the kernel places an append where *it* last saw the end,
-which another client may have moved; `Files` places it at the true end. A kernel that writes back
-(an exclusive mount) places it right.
+A large write becomes dirty data in its receive buffer; a small one is copied into the dirty buffer.
+A read of cached data is answered directly, without a task or another copy.
+
+Files opened with O_APPEND bypass the page cache. The kernel would append at the last size it saw,
+which another client may have changed, whereas `Files` appends at the true end. With the write-back
+cache (an exclusive mount), the kernel's offset is correct.
 """
 
 from __future__ import annotations
@@ -34,18 +35,18 @@ from cfs.fs.gateway.fuse.permissions import Origin
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
-_PAST_PAGES = os.O_APPEND | os.O_DIRECT
-"""Of files whose writes pass the kernel's pages by."""
+_BYPASS_CACHE = os.O_APPEND | os.O_DIRECT
+"""Open flags with which writes bypass the page cache."""
 _DIRECT = int(Fopen.DIRECT_IO | Fopen.PARALLEL_DIRECT_WRITES)
 
 
 class Contents(Handlers):
-    """Handlers of open files."""
+    """FUSE handlers that open, read, write and close files."""
 
     drops_first = False
-    """The kernel drops the pages that a write passes by before it sends the write."""
+    """The kernel invalidates the affected pages before it sends a direct write."""
     open_flags = -1
-    """Those that count. Where the kernel writes back, an append is where it says."""
+    """Mask of the open flags to honour. With the write-back cache it excludes O_APPEND."""
 
     def __init__(self, replies: Replies, attributes: Attributes) -> None:
         super().__init__(replies)
@@ -54,26 +55,26 @@ class Contents(Handlers):
         self.releasing: dict[int, list[trio.Event]] = {}
 
     def _opened(self, fh: int, ino: int, flags: int) -> bytes:
-        said = 0
+        reply_flags = 0
         flags &= self.open_flags
         self.files.handle(fh).flags &= self.open_flags
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
-            said = _DIRECT
+            reply_flags = _DIRECT
         if self.inodes.may_keep(ino, self.files.lease_epoch(ino)):
-            said |= _KEEP_CACHE
-        return message.OPEN_OUT.pack(fh, said, 0)
+            reply_flags |= _KEEP_CACHE
+        return message.OPEN_OUT.pack(fh, reply_flags, 0)
 
     def open(self, request: Request) -> Answer:
-        """OPEN, with O_TRUNC done."""
+        """Handle the FUSE OPEN request, including O_TRUNC."""
         ino = request.node
-        flags, how = request.fields  # an append-only file opens only with O_APPEND
+        flags, fuse_flags = request.fields  # an append-only file opens only with O_APPEND
         caller = self.caller(request)
         again = self.reopening.arrived(request.pid) == ino
         filled = self.around.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
         if fh is not None:
             return self._opened(fh, ino, flags)
-        opening = self._open(ino, flags, how, caller)
+        opening = self._open(ino, flags, fuse_flags, caller)
         # the same inode again: it is opened by its descriptor, and no lookup will find another
         return opening if again else self._open_or_refuse(opening, ino, request.pid)
 
@@ -87,8 +88,8 @@ class Contents(Handlers):
             self.reopening.refused(thread, ino)
             raise FsError(errno.ESTALE) from error
 
-    async def _open(self, ino: int, flags: int, how: int, caller: Caller | None) -> bytes:
-        ids = self.permissions.callers.squash or bool(how & OPEN_KILL_SUIDGID)
+    async def _open(self, ino: int, flags: int, fuse_flags: int, caller: Caller | None) -> bytes:
+        ids = self.permissions.callers.squash or bool(fuse_flags & OPEN_KILL_SUIDGID)
         fh = await self.files.open(ino, flags, caller=caller, drop_ids=ids)
         if flags & os.O_TRUNC:
             self.inodes.cut(ino, 0)
@@ -98,21 +99,21 @@ class Contents(Handlers):
         return self._opened(fh, ino, flags)
 
     def create(self, request: Request) -> Answer:
-        """CREATE."""
+        """Handle the FUSE CREATE request."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
         maker = self.maker(request, mode)
-        made = self.files.try_create_file(
+        created = self.files.try_create_file(
             request.node, request.names[0], mode, flags, umask=umask, **maker
         )
-        if made is not None:
-            fh, attr = made
+        if created is not None:
+            fh, attr = created
             entry = self.entry(attr, request.node, request.names[0])
             return entry + self._opened(fh, attr.ino, flags)
         return self._create(request, mode, flags, umask)
 
     def tmpfile(self, request: Request) -> Answer:
-        """TMPFILE: a file without a name."""
+        """Handle the FUSE TMPFILE request: create an unnamed file."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
         return self._tmpfile(request.node, mode, flags, umask, self.maker(request, mode))
@@ -125,12 +126,12 @@ class Contents(Handlers):
     async def _create(self, request: Request, mode: int, flags: int, umask: int) -> bytes:
         parent, name = request.node, request.names[0]
         fh, attr = await self.permissions.create_file(request, (parent, name), mode, flags, umask)
-        await self.around.over(attr.ino)  # somebody else may have made it
+        await self.around.over(attr.ino)  # the file may already have existed
         opened = self._opened(fh, attr.ino, flags)
         return self.entry(attr, parent, name) + opened
 
     def read(self, request: Request) -> Answer:
-        """READ."""
+        """Handle the FUSE READ request."""
         fh, offset, size, *_ = request.fields
         data = self.files.try_read(fh, offset, size)
         if data is None:
@@ -149,7 +150,7 @@ class Contents(Handlers):
         return data
 
     def write(self, request: Request) -> Answer:
-        """WRITE."""
+        """Handle the FUSE WRITE request."""
         fh, offset, size, flags, _, opened, _ = request.fields
         data = request.data
         if len(data) != size:
@@ -164,7 +165,7 @@ class Contents(Handlers):
                 if self._is_hidden(ino, fh, offset + written, opened) and not (
                     self.drops_first and self.inodes.dropped_by(ino, request.pid)
                 ):
-                    return self._shown(ino, fh, answer)
+                    return self._reply_when_visible(ino, fh, answer)
                 return answer
         held = self.landing.keep(size) or bytes(data)
         return self._write(
@@ -172,18 +173,18 @@ class Contents(Handlers):
         )
 
     def _is_hidden(self, ino: int, fh: int, end: int, opened: int) -> bool:
-        """Tell whether zeroes in the kernel's pages stand where something was just written.
+        """Return whether zero padding in the page cache hides data that was just written.
 
-        Not where the kernel has put it into its pages itself, up to `end`; `opened`: the flags of
-        the open file.
+        That cannot happen for a buffered write, which the kernel has copied into its pages up to
+        `end`. `opened` holds the file's open flags.
         """
         handle = self.files.handle(fh)
-        if (handle.flags | opened) & _PAST_PAGES:
+        if (handle.flags | opened) & _BYPASS_CACHE:
             return self.invalidator.hides(ino, handle.file.size)
         self.inodes.filled(ino, end)
         return False
 
-    async def _shown(self, ino: int, fh: int, answer: bytes) -> bytes:
+    async def _reply_when_visible(self, ino: int, fh: int, answer: bytes) -> bytes:
         await self.invalidator.grown(ino, self.files.handle(fh).file.size)
         return answer
 
@@ -208,40 +209,40 @@ class Contents(Handlers):
             self.invalidator.write_ends(ino)
         answer = message.WRITE_OUT.pack(written, 0)
         hidden = self._is_hidden(ino, fh, offset + written, opened)
-        return await self._shown(ino, fh, answer) if hidden else answer
+        return await self._reply_when_visible(ino, fh, answer) if hidden else answer
 
     def flush(self, request: Request) -> Answer:
-        """FLUSH: close(2) of one descriptor; POSIX locks of its process go with it."""
+        """Handle FUSE FLUSH: one descriptor closes, releasing its process's POSIX locks."""
         fh, _, _, owner = request.fields
         if self.files.try_flush(fh, owner):
             return DONE
         return done(self.files.flush(fh, owner))
 
     def release(self, request: Request) -> Answer:
-        """RELEASE: the last descriptor is closed, which nobody waits for."""
+        """Handle FUSE RELEASE, sent asynchronously after the last descriptor is closed."""
         fh, ino = request.fields[0], request.node
         if self.files.try_release(fh):
             return DONE
         self.releasing.setdefault(ino, []).append(trio.Event())
         return self._release(ino, fh, self.releasing[ino][-1])
 
-    async def _release(self, ino: int, fh: int, over: trio.Event) -> bytes:
+    async def _release(self, ino: int, fh: int, finished: trio.Event) -> bytes:
         try:
             await self.files.release(fh)
         finally:
-            over.set()
-            self.releasing[ino].remove(over)
+            finished.set()
+            self.releasing[ino].remove(finished)
             if not self.releasing[ino]:
                 del self.releasing[ino]
         return DONE
 
     async def released(self, ino: int) -> None:
-        """Return when what was closed of a file before this call has given its locks up."""
-        for over in list(self.releasing.get(ino, ())):
-            await over.wait()
+        """Wait until the already closed handles of a file have released their locks."""
+        for finished in list(self.releasing.get(ino, ())):
+            await finished.wait()
 
     def fsync(self, request: Request) -> Answer:
-        """FSYNC."""
+        """Handle the FUSE FSYNC request."""
         fh, flags, _ = request.fields
         if self.files.try_fsync(fh):
             return DONE

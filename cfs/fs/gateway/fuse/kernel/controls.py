@@ -1,11 +1,11 @@
-"""CFS's own calls on an open file or directory: ioctl(2).
+"""The CFS-specific ioctls on an open file or directory.
 
-    SYNC   _IO(0xCF, 1)          commit everything done through this mount: the kernel sends FUSE no
-                                 syncfs
-    ORDER  _IOWR(0xCF, 2, 8192)  an order of a `cfs` command (`cfs.fs.gateway.fuse.orders`), on a directory
+    SYNC   _IO(0xCF, 1)          commit all changes of this mount (FUSE is not sent syncfs)
+    ORDER  _IOWR(0xCF, 2, 8192)  a control request from a `cfs` command, on a directory
 
-ORDER's buffer holds, in and out, a length (u32) and so many bytes. The calls of lsattr and chattr
-are in `file_flags`. Others are answered ENOTTY.
+In both directions, ORDER's buffer holds a length (u32) and that many bytes, which
+`cfs.fs.gateway.fuse.orders` defines. The ioctls of lsattr and chattr are in `file_flags`. All
+others fail with ENOTTY.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ _LENGTH = Struct("=I")
 BUFFER_BYTES = _LENGTH.size + ORDER_BYTES_MAX
 ORDER = 3 << 30 | BUFFER_BYTES << 16 | 0xCF02
 _OUT = Struct("=iIII")
-"""Result, flags, and two counts that only unrestricted calls have."""
+"""The ioctl reply header: result, flags, and two counts for unrestricted ioctls."""
 
 
 def pack(body: bytes) -> bytes:
-    """Give ORDER's buffer. Raises Malformed."""
+    """Encode a payload as the buffer of the ORDER ioctl. Raises Malformed."""
     if len(body) > ORDER_BYTES_MAX:
         raise Malformed("these paths are too long; work from a directory nearer to them")
     return (_LENGTH.pack(len(body)) + body).ljust(BUFFER_BYTES, b"\0")
 
 
 def unpack(buffer: bytes) -> bytes:
-    """Give what ORDER's buffer holds."""
+    """Return the payload in a buffer of the ORDER ioctl."""
     (length,) = _LENGTH.unpack_from(buffer)
     return buffer[_LENGTH.size : _LENGTH.size + length]
 
 
 class Controls(Handlers):
-    """The handler of IOCTL."""
+    """The FUSE handler for ioctls."""
 
     def ioctl(self, request: Request) -> Answer:
-        """IOCTL."""
+        """Handle the FUSE IOCTL request."""
         command = request.fields[2]
         if command == SYNC:
             return self._sync()

@@ -1,11 +1,12 @@
-"""Handlers of listings.
+"""FUSE handlers for directory listings.
 
-A directory that is whole in the leased cache is listed from there, without a task; attributes are
-looked at only for READDIRPLUS. `.` and `..`, which no directory stores, come first. Cookies are
-`Files`' own, so a listing goes on where it was whatever changed meanwhile.
+A directory that is fully cached under a lease is listed from the cache, without a task. Attributes
+are needed only for READDIRPLUS. `.` and `..`, which are not stored, come first. Cookies come from
+`Files`, so a listing resumes at the right position despite concurrent changes.
 
-The kernel keeps a listing (CACHE_DIR) while one lease lasts, as it keeps pages: what was listed
-without a lease is tainted and dropped before the directory's attributes are next given.
+Like pages, a listing stays cached in the kernel (CACHE_DIR) for the duration of one lease. A
+listing read without a lease is tainted, and is invalidated before the directory's attributes are
+next returned.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from cfs.fs.gateway.fuse.kernel.message import DIRENT_SIZE, ENTRY_SIZE, NO_ENTRY
 from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, Replies, done
 
 COOKIE_START, COOKIE_SELF, COOKIE_PARENT = 0, 1, 2
-"""Where a listing begins; after `.`; after `..`. Real entries have greater ones."""
+"""Readdir cookies for the start, after `.` and after `..`. Real entries have larger ones."""
 ENTRY_PLUS_MIN = ENTRY_SIZE + DIRENT_SIZE + 8
-"""Bytes of an entry of READDIRPLUS with the shortest name."""
+"""The minimum size of a READDIRPLUS entry, in bytes."""
 _KEEP_CACHE, _CACHE_DIR = int(Fopen.KEEP_CACHE), int(Fopen.CACHE_DIR)
 _COOKIE = attrgetter("cookie")
 
 
 class _Listing:
-    """What a directory handle has fetched and not given yet."""
+    """Entries that a directory handle has fetched but not yet returned to the kernel."""
 
     __slots__ = ("entries", "index", "ino", "plain")
 
@@ -42,17 +43,17 @@ class _Listing:
         self.entries: list[Listed] = []
         self.index = 0
         self.plain = False
-        """The entries may lack attributes."""
+        """The buffered directory entries may lack attributes."""
 
-    def take(self, entries: list[Listed], *, plain: bool = False) -> bool:
-        """Stand before newly fetched entries; False when there are none."""
+    def refill(self, entries: list[Listed], *, plain: bool = False) -> bool:
+        """Replace the buffer with newly fetched entries; return False if there are none."""
         self.entries = entries
         self.index = 0
         self.plain = plain
         return bool(entries)
 
     def seek(self, cookie: int, *, plus: bool) -> bool:
-        """Stand after `cookie` if that is inside what is here, with attributes if `plus`."""
+        """Seek past `cookie`; return whether entries follow, with attributes if `plus`."""
         entries = self.entries
         if not cookie or not entries or (plus and self.plain):
             return False
@@ -65,38 +66,38 @@ class _Listing:
 
 
 class _Page:
-    """The answer to one READDIR, as far as it is filled."""
+    """A READDIR or READDIRPLUS reply under construction."""
 
-    __slots__ = ("parts", "plus", "room")
+    __slots__ = ("free_bytes", "parts", "plus")
 
     def __init__(self, size: int, *, plus: bool) -> None:
         self.parts: list[bytes] = []
-        self.room = size
+        self.free_bytes = size
         self.plus = plus
 
     def fits(self, name: bytes) -> bool:
-        """Tell whether an entry of that name still fits; if so, take its room."""
+        """Reserve space for a directory entry; return False if the reply is full."""
         size = (DIRENT_SIZE + len(name) + 7) & ~7
         if self.plus:
             size += ENTRY_SIZE
-        if size > self.room:
+        if size > self.free_bytes:
             return False
-        self.room -= size
+        self.free_bytes -= size
         return True
 
     def add(self, ino: int, cookie: int, kind: int, name: bytes, entry: bytes = NO_ENTRY) -> None:
-        """Add what fits."""
+        """Append a directory entry for which `fits` has reserved space."""
         if self.plus:
             self.parts.append(entry)
         self.parts.append(message.dirent(ino, cookie, kind, name))
 
-    def whole(self) -> bytes:
-        """Give the answer's body."""
+    def encode(self) -> bytes:
+        """Return the encoded body of the reply."""
         return b"".join(self.parts)
 
 
 class Directories(Handlers):
-    """Directory handlers."""
+    """FUSE handlers that open, list and close directories."""
 
     def __init__(self, replies: Replies) -> None:
         super().__init__(replies)
@@ -109,7 +110,7 @@ class Directories(Handlers):
             raise FsError(errno.EBADF) from None
 
     def opendir(self, request: Request) -> Answer:
-        """OPENDIR."""
+        """Handle the FUSE OPENDIR request."""
         ino = request.node
         caller = self.caller(request)
         handle = self.files.try_opendir(ino, caller=caller)
@@ -121,30 +122,30 @@ class Directories(Handlers):
     def _opened_directory(self, ino: int, handle: int) -> bytes:
         self.listings[handle] = _Listing(ino)
         lease = self.files.lease_epoch(ino)
-        said = 0
+        reply_flags = 0
         if self.inodes.may_keep(ino, lease):
-            said = _KEEP_CACHE
+            reply_flags = _KEEP_CACHE
         if lease is not None and not self.invalidator.pending(ino):
-            said |= _CACHE_DIR
-        return message.OPEN_OUT.pack(handle, said, 0)
+            reply_flags |= _CACHE_DIR
+        return message.OPEN_OUT.pack(handle, reply_flags, 0)
 
     def listed(self, handle: int, ino: int) -> None:
-        """Know a directory that another process opened."""
+        """Register a directory handle inherited from the previous mount daemon."""
         self.listings[handle] = _Listing(ino)
 
     def releasedir(self, request: Request) -> Answer:
-        """RELEASEDIR."""
+        """Handle the FUSE RELEASEDIR request."""
         handle = request.fields[0]
         self.listings.pop(handle, None)
         self.files.try_releasedir(handle)
         return DONE
 
     def fsyncdir(self, request: Request) -> Answer:
-        """FSYNCDIR."""
+        """Handle the FUSE FSYNCDIR request."""
         return done(self.files.fsyncdir(request.fields[0]))
 
     def readdir(self, request: Request) -> Answer:
-        """READDIR: names alone."""
+        """Handle the FUSE READDIR request: entries without attributes."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
         names = self.files.try_names(listing.ino)
@@ -152,56 +153,61 @@ class Directories(Handlers):
             return self._list(handle, cookie, _Page(size, plus=False))
         page = _Page(size, plus=False)
         if cookie < COOKIE_PARENT:
-            here = self.files.try_getattr(listing.ino)
-            if here is None:
+            directory = self.files.try_getattr(listing.ino)
+            if directory is None:
                 return self._list(handle, cookie, page)
-            if not self._give_dots(page, cookie, listing.ino, here.parent):
-                return page.whole()
-        self._give_names(page, names, cookie if cookie > COOKIE_PARENT else 0)
-        return page.whole()
+            if not self._add_dots(page, cookie, listing.ino, directory.parent):
+                return page.encode()
+        self._add_names(page, names, cookie if cookie > COOKIE_PARENT else 0)
+        return page.encode()
 
     def readdirplus(self, request: Request) -> Answer:
-        """READDIRPLUS: entries with attributes, each counted as a LOOKUP."""
+        """Handle FUSE READDIRPLUS: entries with attributes, each counted as a LOOKUP."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
         page = _Page(size, plus=True)
-        here = self.files.try_getattr(listing.ino)
-        if here is None:
+        directory = self.files.try_getattr(listing.ino)
+        if directory is None:
             return self._list(handle, cookie, page)
         start = cookie if cookie > COOKIE_PARENT else 0
-        known = self.files.try_readdir(handle, start, page.room // ENTRY_PLUS_MIN)
-        if known is None and not listing.seek(start, plus=True):
+        cached = self.files.try_readdir(handle, start, page.free_bytes // ENTRY_PLUS_MIN)
+        if cached is None and not listing.seek(start, plus=True):
             return self._list(handle, cookie, page)
-        if cookie < COOKIE_PARENT and not self._give_dots(page, cookie, listing.ino, here.parent):
-            return page.whole()
-        if known is not None:
-            self._give_known(page, listing.ino, known)
-        elif self._give_entries(page, listing) and not page.parts:
-            return self._list(handle, cookie, page)  # all that was fetched has gone
-        return page.whole()
+        if cookie < COOKIE_PARENT and not self._add_dots(
+            page, cookie, listing.ino, directory.parent
+        ):
+            return page.encode()
+        if cached is not None:
+            self._add_cached(page, listing.ino, cached)
+        elif self._add_buffered(page, listing) and not page.parts:
+            return self._list(handle, cookie, page)  # every buffered entry has been removed
+        return page.encode()
 
     async def _list(self, handle: int, cookie: int, page: _Page) -> bytes:
-        """Fill a page with what has to be fetched."""
+        """Fill a readdir reply with entries that must be fetched from the shard."""
         listing = self._listing_of(handle)
         if cookie < COOKIE_PARENT:
-            here = await self.files.getattr(listing.ino)
-            if not self._give_dots(page, cookie, listing.ino, here.parent):
-                return page.whole()
+            directory = await self.files.getattr(listing.ino)
+            if not self._add_dots(page, cookie, listing.ino, directory.parent):
+                return page.encode()
         start, plain = cookie if cookie > COOKIE_PARENT else 0, not page.plus
-        there = listing.seek(start, plus=page.plus)
-        while there or listing.take(
+        buffered = listing.seek(start, plus=page.plus)
+        while buffered or listing.refill(
             await self.files.readdir(handle, start, plain=plain), plain=plain
         ):
-            there = False
-            if not self._give_entries(page, listing) or page.parts:
+            buffered = False
+            if not self._add_buffered(page, listing) or page.parts:
                 break
             start = listing.entries[-1].cookie
         if self.files.lease_epoch(listing.ino) is None:
             self.inodes.tainted.add(listing.ino)
-        return page.whole()
+        return page.encode()
 
-    def _give_dots(self, page: _Page, cookie: int, ino: int, parent: int) -> bool:
-        """Give `.` and `..`, the mount's root for its own; False when there is no more room."""
+    def _add_dots(self, page: _Page, cookie: int, ino: int, parent: int) -> bool:
+        """Add `.` and `..` to a reply; return False if it is full.
+
+        The mount's root is its own parent.
+        """
         if ino == self.replies.root:
             parent = ino
         if cookie == COOKIE_START:
@@ -214,7 +220,7 @@ class Directories(Handlers):
         return True
 
     @staticmethod
-    def _give_names(page: _Page, names: list[Name], cookie: int) -> None:
+    def _add_names(page: _Page, names: list[Name], cookie: int) -> None:
         first = bisect_right(names, cookie, key=_COOKIE) if cookie else 0
         for index in range(first, len(names)):
             name = names[index]
@@ -222,10 +228,10 @@ class Directories(Handlers):
                 return
             page.add(name.ino, name.cookie, name.kind, name.name)
 
-    def _give_known(self, page: _Page, parent: int, known: list[Listed]) -> None:
-        """Give what the cache says at this moment."""
+    def _add_cached(self, page: _Page, parent: int, cached: list[Listed]) -> None:
+        """Add directory entries from the client's cache to a READDIRPLUS reply."""
         left_s = self.attr_s(parent)
-        for listed in known:
+        for listed in cached:
             ino, name, attr = listed.ino, listed.name, listed.attr
             if attr is None or not page.fits(name):
                 return
@@ -237,8 +243,8 @@ class Directories(Handlers):
                 entry = message.entry(attr, name_s, self.attr_s(ino))
             page.add(ino, listed.cookie, listed.kind, name, entry)
 
-    def _give_entries(self, page: _Page, listing: _Listing) -> bool:
-        """Give what the handle has fetched; False when there is no more room."""
+    def _add_buffered(self, page: _Page, listing: _Listing) -> bool:
+        """Add a handle's buffered directory entries to a reply; return False if it is full."""
         entries = listing.entries
         while listing.index < len(entries):
             listed = entries[listing.index]
@@ -247,8 +253,10 @@ class Directories(Handlers):
                 if not page.fits(listed.name):
                     return False
                 entry = NO_ENTRY
-                told = attr is not None and not self.invalidator.hides(listed.ino, attr.size)
-                if page.plus and attr is not None and told:
+                size_is_safe = attr is not None and not self.invalidator.hides(
+                    listed.ino, attr.size
+                )
+                if page.plus and attr is not None and size_is_safe:
                     entry = self.entry(attr, listing.ino, listed.name)
                 page.add(listed.ino, listed.cookie, listed.kind, listed.name, entry)
             listing.index += 1

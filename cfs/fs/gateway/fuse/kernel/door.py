@@ -1,14 +1,14 @@
-"""The way by which a daemon gives its live mount to another process: a socket in its directory.
+"""Hands a live mount over to a new daemon through a Unix socket in the client directory.
 
-The taker connects and says what it understands. The daemon stops reading requests, settles those
-under way, and sends the state (`State`), with the descriptor of /dev/fuse.
-The taker confirms; the daemon closes the socket, which is the taker's sign to begin, and ends.
-Up to the confirmation either may fail, and the daemon goes on.
+The successor connects and announces its capabilities. The old daemon stops reading requests,
+completes those in flight, and sends its `State` with the descriptor of /dev/fuse. The successor
+confirms. The old daemon then closes the socket, which signals the successor to start, and exits. If
+the handover fails on either side before the confirmation, the old daemon continues.
 
-    message   u32 length, then msgpack; descriptors come with the length
+    message   u32 length, then msgpack; descriptors accompany the length
 
-Later formats keep this, the number in `Hello`, and `Reply` with what it refuses. A newer taker asks
-an older daemon in the format that this one names.
+Later formats must keep this framing, the format number in `Hello`, and the refusal in `Reply`. A
+newer successor addresses an older daemon in the format that the daemon names.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from cfs.fs.gateway.unstored import listen, reachable
 _LOG = structlog.get_logger()
 
 SOCKET = "mount.sock"
-_FORMAT = Format("the state of a mount", "its daemon keeps the mount, which goes on")
+_FORMAT = Format("the state of a mount", "the current daemon continues to serve the mount")
 FORMAT = _FORMAT.version
+"""The format version of the handover state. A successor with another version is refused."""
 IDMAP_FEATURE = "idmap"
 """A daemon can serve requests that do not name their user (`Init.ALLOW_IDMAP`)."""
-"""Of `State`; a taker of another format is refused, the mount goes on."""
 STATE_BYTES_MAX = 1 << 30
 ANSWER_S = 30.0
-"""What the taker may take to confirm."""
+"""Timeout for each message of the handover, including the successor's confirmation."""
 PATIENCE_S = 90.0
-"""What the daemon may take to settle and commit."""
+"""Timeout for the old daemon to complete its requests and commit its changes."""
 _LENGTH = Struct("=I")
 _PEER = Struct("=3i")
 """`struct ucred`: process, user, group."""
@@ -52,97 +52,99 @@ _T = TypeVar("_T")
 
 
 class State(msgspec.Struct, frozen=True, array_like=True):
-    """A mount between two daemons."""
+    """The state of a mount that one daemon hands over to the next."""
 
     files: Handed
     agreed: int
-    """Flags of INIT."""
+    """The flags negotiated in FUSE INIT."""
     counts: dict[int, int]
-    """How often the kernel was given an inode and has not forgotten it."""
+    """The kernel's lookup count, by inode."""
     tainted: tuple[int, ...]
-    """Inodes whose pages must go before the kernel is given attributes."""
+    """Inodes whose pages must be invalidated before their attributes are returned."""
     root: int = 1
-    """Inode of the mount's root, whatever its path is by now."""
+    """The inode of the mount's root directory, which may have been renamed since."""
     unanswered: tuple[bytes, ...] | None = None
-    """Requests that wait for locks, as the kernel wrote them; None: the kernel sends them again."""
+    """Blocked lock requests in wire format; None if the kernel must resend them."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """What the taker says first."""
+    """The successor daemon's first message in a mount handover."""
 
     format: int
     takes_requests: bool = False
-    """It heeds `State.unanswered`; older daemons do not."""
+    """The successor resumes the requests in `State.unanswered`; older daemons do not."""
     features: str = ""
-    """Further abilities, separated by spaces."""
+    """The successor's additional capabilities, separated by spaces."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """What the daemon says: a state, or why there is none."""
+    """The old daemon's handover reply: the mount's state, or the reason for a refusal."""
 
     state: State | None = None
     refused: str = ""
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """What a taker has got."""
+    """The mount state and descriptors that a successor daemon has received."""
 
     state: State
     device: int
     guard: int | None
-    """A pipe that daemons of earlier versions hold: see `mountpoint`."""
+    """The pipe to the auto-unmount process of an older daemon: see `mountpoint`."""
 
 
 class Door:
-    """The daemon's side."""
+    """The listening socket through which a daemon hands its mount to a successor."""
 
     def __init__(self, directory: Path, leave: Callable[[Callable[[], None]], None]) -> None:
         self._directory = directory
         self._leave = leave
-        """Ends this process at once, calling what it is given right before: its threads may wait
-        for what the taker will answer."""
-        self._taker: trio.socket.SocketType | None = None
+        """Callback that runs its argument and then exits the process immediately.
+
+        An orderly exit could hang: threads may be waiting for replies that the successor will send.
+        """
+        self._successor: trio.socket.SocketType | None = None
         self._hello = Hello(FORMAT)
 
     async def run(
         self, pause: Callable[[], None],
         *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:  # fmt: skip
-        """Call `pause` for a taker; `hand` is to follow. Until cancelled."""
+        """Accept successors until cancelled, calling `pause` for each; `hand_over` must follow."""
         async with listen(self._directory, SOCKET, 1) as listening:
             task_status.started()
             while True:
-                taker, _ = await listening.accept()
+                successor, _ = await listening.accept()
                 try:
                     with trio.fail_after(ANSWER_S):
-                        hello, _ = await _receive(taker, Hello)
-                    if self._taker is not None or hello.format != FORMAT:
-                        await _send(taker, Reply(refused=_refusal(hello)))
-                        taker.close()
+                        hello, _ = await _receive(successor, Hello)
+                    if self._successor is not None or hello.format != FORMAT:
+                        await _send(successor, Reply(refused=_refusal(hello)))
+                        successor.close()
                         continue
                 except (OSError, EOFError, trio.TooSlowError, *UNREADABLE) as error:
                     _LOG.warning("handover_malformed", error=str(error))
-                    taker.close()
+                    successor.close()
                     continue
-                self._taker, self._hello = taker, hello
+                self._successor, self._hello = successor, hello
                 pause()
 
     async def hand(self, prepare: Callable[[Hello], Awaitable[State]], *descriptors: int) -> None:
-        """Give the mount to the taker and end; returns when it was not taken: go on then."""
-        taker, self._taker = self._taker, None
-        assert taker is not None
-        with taker:
+        """Pass the mount to the successor and exit. Returns only if the handover failed."""
+        successor, self._successor = self._successor, None
+        assert successor is not None
+        with successor:
             try:
                 state = await prepare(self._hello)
             except CfsError as error:
                 _LOG.warning("handover_refused", error=str(error))
                 with contextlib.suppress(OSError):
-                    await _send(taker, Reply(refused=str(error)))
+                    await _send(successor, Reply(refused=str(error)))
                 return
             try:
                 with trio.fail_after(ANSWER_S):
-                    await _send(taker, Reply(state=state), *descriptors)
-                    confirmed = await taker.recv(1)
+                    await _send(successor, Reply(state=state), *descriptors)
+                    confirmed = await successor.recv(1)
             except (OSError, trio.TooSlowError) as error:
                 _LOG.warning("handover_failed", error=str(error))
                 return
@@ -150,76 +152,79 @@ class Door:
                 _LOG.info("mount_handed_over", files=len(state.files.files))
                 with contextlib.suppress(FileNotFoundError):
                     (self._directory / SOCKET).unlink()
-                peer = taker.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
+                peer = successor.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
                 name_successor(_PEER.unpack(peer)[0])
-                self._leave(taker.close)
+                self._leave(successor.close)
 
 
 async def take(directory: Path) -> Taken:
-    """Take a mount from the daemon that serves it; that has ended on return.
+    """Take a mount over from its current daemon, which has exited on return.
 
-    Raises Refused; Newer when the daemon's software is later and says what is not known here.
+    Raises Refused, or Newer if a later release sent a state that this one cannot decode.
     """
-    with trio.socket.socket(socket.AF_UNIX) as door:
+    with trio.socket.socket(socket.AF_UNIX) as connection:
         try:
             with reachable(directory, SOCKET) as short:
-                await door.connect(short)
-            await _send(door, Hello(FORMAT, takes_requests=True, features=IDMAP_FEATURE))
+                await connection.connect(short)
+            await _send(connection, Hello(FORMAT, takes_requests=True, features=IDMAP_FEATURE))
             with trio.fail_after(PATIENCE_S + ANSWER_S):
                 try:
-                    reply, descriptors = await _receive(door, Reply)
+                    reply, descriptors = await _receive(connection, Reply)
                 except UNREADABLE as error:
-                    raise _FORMAT.later(f"what is not known here ({error})") from error
+                    raise _FORMAT.later(f"unknown fields ({error})") from error
             if reply.state is None:
                 raise Refused(f"the daemon keeps the mount: {reply.refused}")
-            await door.send(b"\1")
+            await connection.send(b"\1")
             with trio.fail_after(ANSWER_S):
-                await door.recv(1)
+                await connection.recv(1)
         except (OSError, EOFError, trio.TooSlowError) as error:
             raise Refused(
-                f"no daemon hands its mount over at {directory / SOCKET} ({error}); "
-                "is it mounted, with the kernel binding?"
+                f"no daemon answered the handover request at {directory / SOCKET} "
+                f"({error}); check that the file system is mounted with the kernel "
+                "binding"
             ) from error
     return Taken(reply.state, descriptors[0], descriptors[1] if len(descriptors) > 1 else None)
 
 
 def _refusal(hello: Hello) -> str:
-    """Say why a taker gets nothing."""
+    """Return the reason why a successor's handover request is refused."""
     if hello.format == FORMAT:
         return "another process is taking it over"
     return (
-        f"it hands over in format {FORMAT}, and the software that asks in format {hello.format}: "
-        "unmount, mount again"
+        f"it uses handover format {FORMAT}, but the new daemon uses format "
+        f"{hello.format}; unmount and mount again"
     )
 
 
-async def _send(end: trio.socket.SocketType, said: Any, *descriptors: int) -> None:
-    body = msgspec.msgpack.encode(said)
+async def _send(connection: trio.socket.SocketType, message: Any, *descriptors: int) -> None:
+    body = msgspec.msgpack.encode(message)
     rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", descriptors))]
-    await end.sendmsg([_LENGTH.pack(len(body))], rights if descriptors else [])
+    await connection.sendmsg([_LENGTH.pack(len(body))], rights if descriptors else [])
     view = memoryview(body)
     while view:
-        view = view[await end.send(view) :]
+        view = view[await connection.send(view) :]
 
 
-async def _receive(end: trio.socket.SocketType, kind: type[_T]) -> tuple[_T, list[int]]:
+async def _receive(connection: trio.socket.SocketType, kind: type[_T]) -> tuple[_T, list[int]]:
     """Receive one message and its descriptors. Raises EOFError, MsgspecError."""
-    found = array.array("i")
-    head, rights, _, _ = await end.recvmsg(_LENGTH.size, socket.CMSG_SPACE(4 * found.itemsize))
+    descriptors = array.array("i")
+    head, rights, _, _ = await connection.recvmsg(
+        _LENGTH.size, socket.CMSG_SPACE(4 * descriptors.itemsize)
+    )
     for level, sort, data in rights:
         if (level, sort) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
-            found.frombytes(data[: len(data) - len(data) % found.itemsize])
-    for descriptor in found:
+            descriptors.frombytes(data[: len(data) - len(data) % descriptors.itemsize])
+    for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
     if len(head) != _LENGTH.size:
-        raise EOFError("the other end is gone")
+        raise EOFError("the peer closed the connection")
     left = _LENGTH.unpack(head)[0]
     if left > STATE_BYTES_MAX:
-        raise EOFError(f"a message of {left} bytes")
+        raise EOFError(f"a message of {left} bytes exceeds the size limit")
     body = bytearray()
     while len(body) < left:
-        piece = await end.recv(min(1 << 20, left - len(body)))
+        piece = await connection.recv(min(1 << 20, left - len(body)))
         if not piece:
-            raise EOFError("the other end is gone")
+            raise EOFError("the peer closed the connection")
         body += piece
-    return msgspec.msgpack.decode(body, type=kind), list(found)
+    return msgspec.msgpack.decode(body, type=kind), list(descriptors)

@@ -1,20 +1,20 @@
-"""How long the kernel may keep names, and their end.
+"""Timeouts and expiry of the directory entries that the kernel caches.
 
-A name has a lifetime in the kernel while this client holds a lease on its directory, so a path's
-directories are not looked up again for every file below them. Before such a lease is given back
-every name with life left is *expired*: INVAL_ENTRY with EXPIRE_ONLY, after which the kernel asks
-again but throws nothing away (a full INVAL_ENTRY would leave working directories "(deleted)").
+The kernel may cache an entry while this client holds a lease on its directory, so that a path's
+directories are not looked up again for every file. Before the lease is released, every entry that
+is still valid is *expired* by INVAL_ENTRY with EXPIRE_ONLY. The kernel then revalidates the entry
+but does not drop it; a full INVAL_ENTRY would mark working directories as "(deleted)".
 
-INVAL_ENTRY takes the directory's lock. A request that changes the directory holds it until it is
-answered, and that may take what the other client wants to do first: two clients would wait for each
-other. So lifetimes are short, and a lease is given back at the latest when they are over by
-themselves. A directory where that happened is left without lifetimes for a while, longer each time.
+INVAL_ENTRY takes the directory lock. A request that changes the directory holds that lock until it
+is answered, which may depend on the other client's operation, so two clients could deadlock.
+Timeouts are therefore short, and a lease is released at the latest when they run out. After such a
+recall, the directory's entries are not cached for a while, with exponential backoff.
 
-A LOOKUP that refreshes a name the kernel has is the one answer taken in without that lock: it may
-be taken in after the name was expired. What was so answered within `RACE_S` is expired once more
-after it. A name that is moved takes its lifetime with it (`moved`).
+The reply to a revalidating LOOKUP is the only one that the kernel applies without that lock, so it
+may be applied after the entry was expired. Entries returned that way within `RACE_S` are expired
+again after that interval. A renamed entry keeps its timeout (`moved`).
 
-A name that a shard is asked to change has no lifetime until that is done (`ask_anew`).
+An entry that a shard is changing is not cached until the change completes (`begin_change`).
 """
 
 from __future__ import annotations
@@ -30,53 +30,57 @@ from cfs.core.errors import FsError
 _LOG = structlog.get_logger()
 
 ENTRY_S = 1.0
-"""The longest lifetime: a recall waits no longer for a directory that is locked."""
+"""The maximum entry timeout, which limits how long a recall waits for a locked directory."""
 MARGIN_S = 0.1
-"""The kernel counts in ticks, from when the caller takes the answer in."""
+"""Margin on entry timeouts: the kernel counts in ticks, from when it applies the reply."""
 RACE_S = 0.05
-"""Within this time a caller has taken its answer in."""
+"""The time within which the kernel is assumed to have applied a LOOKUP reply."""
 PAUSE_S, PAUSE_MAX_S = 2.0, 64.0
-"""A directory recalled has no lifetimes for so long; twice, four times... if again."""
+"""Initial and maximum backoff during which a recalled directory's entries are not cached."""
 NAMES_MAX = 65_536
-"""Names remembered; more get no lifetime."""
+"""Maximum number of tracked directory entries; further entries are not cached."""
 PAUSES_MAX = 16_384
 REFUSED_S = 60.0
-"""So long a caller may wait for the lock of the directory until its change comes again: a name that
-lives then would make it wait with the lock held, and others longer still."""
+"""How long an entry stays uncached while the retry of its refused change is awaited.
+
+The caller may wait this long for the directory lock. If the entry were cached by then, the retry
+would wait with the lock held and delay other callers even more.
+"""
 REFUSED_MAX = 4096
-"""Names whose refused change is awaited again: more than callers that wait at a time."""
+"""Maximum number of entries awaiting an ESTALE retry; exceeds the concurrent callers."""
 THREADS = 8
 
 Name = tuple[int, bytes]
 """A directory's inode and a name in it."""
 Expire = Callable[[int, Collection[bytes]], None]
-"""End the lifetimes of names in a directory; may wait for its lock."""
+"""Callback that expires cached entries of a directory; may block on the directory lock."""
 
 
 class Entries:
-    """The names the kernel may use without asking, by directory."""
+    """Tracks the directory entries that the kernel may use without a LOOKUP."""
 
     def __init__(self, expire: Expire) -> None:
         self.enabled = False
-        """The kernel can expire names without dropping them."""
+        """The kernel can expire directory entries without dropping them (EXPIRE_ONLY)."""
         self._expire = expire
         self._limiter = trio.CapacityLimiter(THREADS)
         self._given: dict[int, dict[bytes, float]] = {}
         self._count = 0
         self._raced: dict[int, dict[bytes, tuple[float, int]]] = {}
-        """When a name the kernel may have was given anew, and to which thread."""
+        """The time and thread of each entry's last revalidating LOOKUP, by directory."""
         self._changing: set[Name] = set()
-        """A shard has been asked to change them."""
+        """Directory entries that a shard is currently changing."""
         self._refused: dict[Name, float] = {}
-        """Whose change comes again, and until when they have no lifetime for it."""
+        """Entries awaiting an ESTALE retry, with the time until which they stay uncached."""
         self._refused_last: dict[int, tuple[frozenset[Name], float]] = {}
-        """By thread, the names it was refused last, and until when it is expected again."""
+        """By thread: the entries of its last refused change, and the deadline for its retry."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
     def give(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
-        """Give a lifetime, seconds, at most `left_s`: the time the lease is sure to last.
+        """Record and return a directory entry's cache timeout in seconds.
 
-        `raced`: the thread that takes the answer in, where it may do so without the lock.
+        The timeout is at most `left_s`, the guaranteed remainder of the lease. `raced` is the
+        thread that applies the reply, if it may do so without the directory lock.
         """
         now = trio.current_time()
         if self._changing or self._refused:
@@ -90,22 +94,22 @@ class Entries:
             self._sweep(now)
             if self._count >= NAMES_MAX:
                 return 0.0
-        life = min(ENTRY_S, left_s)
+        timeout_s = min(ENTRY_S, left_s)
         names = self._given.setdefault(parent, {})
         self._count += name not in names
-        names[name] = now + life + MARGIN_S
+        names[name] = now + timeout_s + MARGIN_S
         if raced is not None:
             self._raced.setdefault(parent, {})[name] = now, raced
-        return life
+        return timeout_s
 
     async def ask_anew(
         self, names: Collection[Name], pid: int, *, retried: Callable[[int], bool] = lambda _: True
     ) -> None:
-        """Return when the kernel asks for each of these names, as it does until `changed`.
+        """Wait until these entries are uncached in the kernel; they stay so until `changed`.
 
-        Raises ESTALE when it is to look them up first: then the request of thread `pid` comes
-        again. Where it does not (`retried`), or came with another name instead, this waits until
-        the names' lives are over.
+        Raises ESTALE to force a lookup, after which thread `pid` repeats its request. If the thread
+        would not retry (`retried`), or has retried with a different entry, this waits for the
+        entries to time out instead.
         """
         now = trio.current_time()
         again = [name for name in names if self._refused.pop(name, None) is not None]
@@ -114,9 +118,9 @@ class Entries:
         until = max(self._until(*name) for name in names)
         if until <= now:
             return
-        # another thread's change of the same name may have taken the note in `_refused` away
+        # another thread's change of the same entry may have removed it from `_refused`
         repeated = expected > now or (expected + REFUSED_S > now and not other.isdisjoint(names))
-        # never twice: only the first time the kernel keeps it from the caller
+        # never refuse twice: the kernel hides only the first ESTALE from the caller
         if again or repeated or not retried(pid):
             await trio.sleep_until(until)
             return
@@ -132,13 +136,13 @@ class Entries:
 
     @property
     def awaiting(self) -> bool:
-        """Tell whether any change that was refused is to come again."""
+        """Whether any change that was refused with ESTALE still awaits its retry."""
         return bool(self._refused)
 
     def came(self, names: Collection[Name], pid: int) -> None:
-        """Note a change by thread `pid` that needed no `ask_anew`: it may be one that was refused.
+        """Record a change that bypassed `begin_change`, since it may be an awaited retry.
 
-        In a directory that was delegated meanwhile it is answered at once.
+        A retry completes immediately if its directory was delegated in the meantime.
         """
         for name in names:
             self._refused.pop(name, None)
@@ -146,14 +150,14 @@ class Entries:
             del self._refused_last[pid]
 
     def changed(self, names: Collection[Name]) -> None:
-        """End `ask_anew`."""
+        """Allow directory entries to be cached again after their change has completed."""
         self._changing.difference_update(names)
 
     def _until(self, parent: int, name: bytes) -> float:
         return self._given.get(parent, {}).get(name, 0.0)
 
     def moved(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> float:
-        """Note that a name moved, with its lifetime; give what is left of it, seconds."""
+        """Carry an entry's timeout across a rename; return the remaining seconds."""
         until = self._until(parent, name)
         left = until - trio.current_time()
         if left <= 0:
@@ -164,35 +168,35 @@ class Entries:
         return left
 
     async def end(self, parent: int) -> None:
-        """Return when no name given in a directory before this call counts any more."""
+        """Expire a directory's cached entries; return when none from before the call is valid."""
         now = trio.current_time()
-        given = {n: u for n, u in self._given.get(parent, {}).items() if u > now}
-        if not given:
+        cached = {n: u for n, u in self._given.get(parent, {}).items() if u > now}
+        if not cached:
             self._drop(parent, dict(self._given.get(parent, {})))
             return
         self._pause(parent, now)
-        with trio.move_on_at(max(given.values())):
-            await self._tell(parent, given)
+        with trio.move_on_at(max(cached.values())):
+            await self._send_expiry(parent, cached)
             raced = self._raced.pop(parent, {})
             late = [n for n, (at, _) in raced.items() if at + RACE_S > now]
             if late:
                 await trio.sleep_until(max(raced.values())[0] + RACE_S)
-                await self._tell(parent, late)
-        self._drop(parent, given)
+                await self._send_expiry(parent, late)
+        self._drop(parent, cached)
 
     async def over(self) -> None:
-        """Return when no name given before this call counts any more."""
-        untils = [until for names in self._given.values() for until in names.values()]
-        await trio.sleep_until(max(untils, default=0.0))
+        """Wait until all directory entries cached before this call have timed out."""
+        deadlines = [until for names in self._given.values() for until in names.values()]
+        await trio.sleep_until(max(deadlines, default=0.0))
 
-    async def _tell(self, parent: int, names: Collection[bytes]) -> None:
+    async def _send_expiry(self, parent: int, names: Collection[bytes]) -> None:
         try:
             await trio.to_thread.run_sync(
                 self._expire, parent, names, limiter=self._limiter, abandon_on_cancel=True
             )
         except OSError as error:
             _LOG.warning("expire_failed", ino=parent, error=str(error))
-            await trio.sleep_forever()  # until they are over by themselves
+            await trio.sleep_forever()  # until the entries time out
 
     def _pause(self, parent: int, now: float) -> None:
         until, pause_s = self._pauses.pop(parent, (0.0, 0.0))
@@ -202,12 +206,12 @@ class Entries:
         if len(self._pauses) > PAUSES_MAX:
             del self._pauses[next(iter(self._pauses))]
 
-    def _drop(self, parent: int, given: dict[bytes, float]) -> None:
-        """Forget names, unless they were given again."""
+    def _drop(self, parent: int, cached: dict[bytes, float]) -> None:
+        """Stop tracking directory entries, unless their timeout has been renewed."""
         names = self._given.get(parent)
         if names is None:
             return
-        for name, until in given.items():
+        for name, until in cached.items():
             if names.get(name) == until:
                 del names[name]
                 self._count -= 1
@@ -216,8 +220,8 @@ class Entries:
 
     def _sweep(self, now: float) -> None:
         for parent in list(self._given):
-            over = {n: u for n, u in self._given[parent].items() if u <= now}
-            self._drop(parent, over)
+            expired = {n: u for n, u in self._given[parent].items() if u <= now}
+            self._drop(parent, expired)
             raced = self._raced.get(parent, {})
             if not any(at + RACE_S > now for at, _ in raced.values()):
                 self._raced.pop(parent, None)

@@ -18,7 +18,7 @@ from cfs.core.errors import FsError
 
 
 class Layout(NamedTuple):
-    """The argument of one pair of calls."""
+    """The argument layout of one pair of get and set ioctls."""
 
     body: Struct
     immutable: int
@@ -34,7 +34,7 @@ SETTERS = {0x40086602: _FLAGS, 0x40046602: _FLAGS, 0x401C5820: _FSXATTR}
 
 
 def encode(layout: Layout, protection: Protection) -> bytes:
-    """Return the answer to a getter."""
+    """Encode an inode's flags as the reply to GETFLAGS or FSGETXATTR."""
     flags = layout.immutable * protection.immutable | layout.append_only * protection.append_only
     return _FLAGS.body.pack(flags).ljust(layout.body.size, b"\0")
 

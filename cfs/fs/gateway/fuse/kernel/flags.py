@@ -1,4 +1,4 @@
-"""The bits of the FUSE protocol that this binding sets or looks at: linux/fuse.h."""
+"""The FUSE protocol flags that this binding uses, from linux/fuse.h."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import IntFlag
 
 
 class Init(IntFlag):
-    """What kernel and daemon agree on; bits from 32 on travel in `flags2`."""
+    """Capabilities negotiated in FUSE INIT. Bits 32 and above are sent in `flags2`."""
 
     ASYNC_READ = 1 << 0
     POSIX_LOCKS = 1 << 1
@@ -35,7 +35,7 @@ class Init(IntFlag):
 
 
 class Fopen(IntFlag):
-    """Said of an open file or directory."""
+    """Flags in the reply to FUSE OPEN, CREATE and OPENDIR."""
 
     DIRECT_IO = 1 << 0
     KEEP_CACHE = 1 << 1
@@ -45,7 +45,7 @@ class Fopen(IntFlag):
 
 
 class Fattr(IntFlag):
-    """Which fields of SETATTR count."""
+    """Flags that mark the valid fields of a FUSE SETATTR request."""
 
     MODE = 1 << 0
     UID = 1 << 1
@@ -68,5 +68,5 @@ WRITE_KILL_SUIDGID = 1 << 2
 RELEASE_FLOCK_UNLOCK = 1 << 1
 FSYNC_DATA = 1 << 0
 LOCK_FLOCK = 1 << 0
-"""Of GETATTR, of OPEN and CREATE, of WRITE (two), of RELEASE, of FSYNC, of the locks."""
+"""Marks a lock request as flock(2) rather than a POSIX record lock."""
 SETXATTR_ACL_KILL_SGID = 1 << 0

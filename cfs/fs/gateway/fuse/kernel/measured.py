@@ -1,6 +1,6 @@
-"""Counts what the kernel asks for, and how long each answer takes: for a mount that is watched.
+"""Collects FUSE request counts and latencies for a mount with metrics enabled.
 
-It is laid around the table of handlers, so a mount that nobody watches spends nothing on it.
+The meter wraps the dispatch table, so a mount without metrics has no overhead.
 """
 
 from __future__ import annotations
@@ -16,65 +16,65 @@ from cfs.fs.gateway.fuse.kernel.replies import Answer, Handler, Later
 from cfs.net.histogram import Histogram
 
 _SIZE = 2
-"""The place of a READ's and a WRITE's size among their fields."""
+"""Index of the size field in READ and WRITE requests."""
 
 
 class Meter:
-    """What one mount was asked for."""
+    """Latency, error and byte counters of one mount."""
 
     def __init__(self) -> None:
         self.operations: dict[str, Histogram] = {}
-        """By operation, as `opcodes` names them, in small letters."""
+        """Latency histograms, by lower-case FUSE opcode name."""
         self.errors: dict[str, int] = {}
-        """By the errno's name."""
+        """Error counts, by errno name."""
         self.read_bytes = 0
         self.written_bytes = 0
 
     def wrap(self, table: dict[int, Handler]) -> dict[int, Handler]:
-        """Give handlers that are counted."""
+        """Return a dispatch table whose handlers record metrics."""
         return {
             opcode: handler if opcode in UNANSWERED else self._counted(opcode, handler)
             for opcode, handler in table.items()
         }
 
     def _counted(self, opcode: int, handler: Handler) -> Handler:
-        took = self.operations[Opcode(opcode).name.lower()] = Histogram()
+        latency = self.operations[Opcode(opcode).name.lower()] = Histogram()
         reads, writes = opcode == Opcode.READ, opcode == Opcode.WRITE
         now = time.perf_counter
 
-        def count(began: float, answer: bytes, asked: int) -> None:
-            took.observe(now() - began)
+        def count(began: float, answer: bytes, write_size: int) -> None:
+            latency.observe(now() - began)
             if reads:
                 self.read_bytes += len(answer)
             elif writes:
-                self.written_bytes += asked
+                self.written_bytes += write_size
 
         def counted(request: Request) -> Answer:
             began = now()
-            asked = request.fields[_SIZE] if writes else 0
+            write_size = request.fields[_SIZE] if writes else 0
             try:
                 answer = handler(request)
             except CfsError as error:
-                self._refused(took, began, error)
+                self._count_error(latency, began, error)
                 raise
             if isinstance(answer, bytes):
-                count(began, answer, asked)
+                count(began, answer, write_size)
                 return answer
-            return None if answer is None else wait(answer, began, asked)
+            return None if answer is None else wait(answer, began, write_size)
 
-        async def wait(later: Later, began: float, asked: int) -> bytes:
+        async def wait(later: Later, began: float, write_size: int) -> bytes:
             try:
                 answer = await later
             except CfsError as error:
-                self._refused(took, began, error)
+                self._count_error(latency, began, error)
                 raise
-            count(began, answer, asked)
+            count(began, answer, write_size)
             return answer
 
         return counted
 
-    def _refused(self, took: Histogram, began: float, error: CfsError) -> None:
-        took.observe(time.perf_counter() - began)
+    def _count_error(self, latency: Histogram, began: float, error: CfsError) -> None:
+        latency.observe(time.perf_counter() - began)
         name = errno.errorcode.get(errno_of(error), "EIO")
-        if name != "ESTALE":  # the kernel looks names up again: no program sees it
+        if name != "ESTALE":  # the kernel retries, so programs never see this error
             self.errors[name] = self.errors.get(name, 0) + 1

@@ -1,8 +1,8 @@
-"""Requests from bytes, answers to bytes. The layouts of requests are in `opcodes`.
+"""Decodes FUSE requests and encodes replies. Request layouts are in `opcodes`.
 
     request  u32 length, u32 opcode, u64 unique, u64 node, u32 uid, u32 gid, u32 pid,
-             u16 extensions (in units of eight bytes, at the end), u16 -; then as its row says
-    answer   u32 length, i32 error (0 or a negative errno), u64 unique; then, without error, as
+             u16 extensions (in units of eight bytes, at the end), u16 -; then the opcode's layout
+    reply    u32 length, i32 error (0 or a negative errno), u64 unique; then, without error, as
              below; `unique` 0 and a positive code instead of the error: a notification
 
     attr     u64 ino, size, blocks, i64 atime, mtime, ctime (s), u32 atime, mtime, ctime (ns),
@@ -12,7 +12,7 @@
     dirent   u64 ino, offset, u32 name length, type; name, padded to eight bytes
     direntplus  entry, dirent
 
-Whatever arrives, `decode` gives a request or raises Malformed.
+For any input, `decode` returns a request or raises Malformed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ STATX_OUT = Struct("=QII16x IIQIIIHHQQQQ qIi qIi qIi qIi IIII112x")
 ENTRY_SIZE = _ENTRY.size
 DIRENT_SIZE = _DIRENT.size
 BLOCK_SIZE = 1 << 20
-"""What `st_blksize` says: the best size of a read or write."""
+"""The preferred I/O size, reported as `st_blksize`."""
 _NS = 1_000_000_000
 _SYMLINK = 0o120000
 _TYPE = 0o170000
@@ -54,11 +54,11 @@ _NO_ATTR = (0,) * 16
 
 WRITE_BYTES_MAX = 1 << 20
 HEAD_BYTES = HEADER.size + SPAN.size
-"""What comes before the bytes of a WRITE."""
+"""Size of the headers that precede the data of a WRITE request."""
 
 
 class Request:
-    """A request; `data` is a view of the buffer it was read into: gone with the next one."""
+    """A decoded FUSE request. `data` is a buffer view, valid only until the next request."""
 
     __slots__ = ("data", "fields", "gid", "names", "node", "opcode", "pid", "uid", "unique")
 
@@ -75,17 +75,17 @@ class Request:
 
 
 def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> Request:
-    """Give the request in the first `count` bytes. Raises Malformed.
+    """Decode a FUSE request of `count` bytes. Raises Malformed.
 
-    `landed`: what of it was read elsewhere, behind the `HEAD_BYTES` in `buffer`. The data of a
-    WRITE stay there.
+    `landed` is the part after the first `HEAD_BYTES`, if it was read into a separate buffer. The
+    data of a WRITE is not copied out of it.
     """
     if count < _HEADER_SIZE:
-        raise Malformed(f"a request of {count} bytes")
+        raise Malformed(f"a request of {count} bytes is shorter than its header")
     length, opcode, unique, node, uid, gid, pid, extensions, _ = HEADER.unpack_from(buffer)
     end = length - 8 * extensions
     if length != count or end < _HEADER_SIZE:
-        raise Malformed(f"a request of {count} bytes says {length}", unique=unique)
+        raise Malformed(f"a request of {count} bytes declares a length of {length}", unique=unique)
     request = Request(opcode, unique, node, uid, gid, pid)
     if landed is not None and opcode != _WRITE:
         buffer = memoryview(b"".join((buffer, landed)))
@@ -95,13 +95,13 @@ def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> 
         body, names = layout
         if body is not None:
             if at + body.size > end:
-                raise Malformed(f"request {opcode} of {count} bytes", unique=unique)
+                raise Malformed(f"request {opcode} is truncated at {count} bytes", unique=unique)
             request.fields = body.unpack_from(buffer, at)
             at += body.size
         if names:
             parts = bytes(buffer[at:end]).split(b"\0", names)
             if len(parts) <= names:
-                raise Malformed(f"request {opcode}: a name does not end", unique=unique)
+                raise Malformed(f"request {opcode} has an unterminated name", unique=unique)
             request.names = parts
             at = end - len(parts[names])
     if landed is not None and opcode == _WRITE:
@@ -112,17 +112,17 @@ def decode(buffer: memoryview, count: int, landed: memoryview | None = None) -> 
 
 
 def answer(unique: int, body: bytes) -> bytes:
-    """Give a whole answer."""
+    """Encode a successful FUSE reply, header included."""
     return OUT.pack(16 + len(body), 0, unique) + body
 
 
 def head(unique: int, size: int) -> bytes:
-    """Give the header of an answer whose body of `size` bytes is written beside it."""
+    """Encode the header of a reply whose `size`-byte body is written separately."""
     return OUT.pack(16 + size, 0, unique)
 
 
 def refusal(unique: int, errno: int) -> bytes:
-    """Give an answer that is an error."""
+    """Encode a FUSE error reply."""
     return OUT.pack(16, -errno, unique)
 
 
@@ -139,7 +139,7 @@ def _attr(attr: Attr) -> tuple[int, ...]:
 
 
 def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
-    """Encode an entry; lifetimes in seconds."""
+    """Encode a directory entry reply; the cache timeouts are in seconds."""
     name_whole, attr_whole = int(entry_s), int(attr_s)
     return _ENTRY.pack(
         attr.ino, attr.generation, name_whole, attr_whole, int((entry_s - name_whole) * _NS),
@@ -148,13 +148,13 @@ def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
 
 
 def absence(entry_s: float) -> bytes:
-    """Encode that there is no such name; lifetime in seconds."""
+    """Encode a negative directory entry; the cache timeout is in seconds."""
     whole = int(entry_s)
     return _ENTRY.pack(0, 0, whole, 0, int((entry_s - whole) * _NS), 0, *_NO_ATTR)
 
 
 def attributes(attr: Attr, attr_s: float) -> bytes:
-    """Encode attributes; lifetime in seconds."""
+    """Encode an attribute reply; the cache timeout is in seconds."""
     whole = int(attr_s)
     return _ATTRS.pack(whole, int((attr_s - whole) * _NS), 0, *_attr(attr))
 
@@ -166,11 +166,11 @@ def dirent(ino: int, cookie: int, kind: int, name: bytes) -> bytes:
 
 
 NO_ENTRY = bytes(ENTRY_SIZE)
-"""Before a dirent of READDIRPLUS: the kernel learns no inode from it."""
+"""An empty entry for READDIRPLUS, which lists a name without instantiating its inode."""
 
 
 def statx(attr: Attr, attr_s: float) -> bytes:
-    """Encode an answer to STATX: every basic field, and the time of birth."""
+    """Encode a STATX reply with all basic fields and the birth time."""
     whole = int(attr_s)
     mode, rdev = attr.mode, attr.rdev
     major, minor = (rdev >> 8) & 0xFFF, (rdev & 0xFF) | ((rdev >> 12) & 0xFFF00)

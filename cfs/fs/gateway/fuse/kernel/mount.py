@@ -1,7 +1,7 @@
-"""Serves `Files` at a mount point through the kernel's own protocol: start, end.
+"""Serves `Files` at a mount point with the kernel binding, from mount to shutdown.
 
-A process may have several such mounts, each with a `Files` of its own: the kernel caches what this
-`Files` holds leases for, and is not told of changes made through the same `Files` by others.
+A process may serve several mounts, but each needs its own `Files`. The kernel caches data under the
+leases of that `Files`, and is not notified of changes that other users of the same `Files` make.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 _LOG = structlog.get_logger()
 
 ANSWER_S = 2.0
-"""What requests under way may still take when the mount ends."""
+"""Grace period for in-flight requests when the mount shuts down."""
 WRITE_BACK_S = 20.0
-"""What the kernel may take to write back what belongs into the mount when a signal ends it."""
+"""Timeout for the kernel to write back dirty pages when a signal stops the mount."""
 
 
 async def serve_mount(
@@ -53,13 +53,14 @@ async def serve_mount(
 ) -> None:
     """Mount `files` and serve until unmounted, SIGTERM, SIGINT or cancelled.
 
-    Through `door` another process may take the mount; this one ends then without returning. `taken`
-    is what it has got: the mount goes on. `meter` counts what the kernel asks for.
+    Another process may take the mount over through `handover`; this process then exits without
+    returning. The successor passes the state that it received as `taken`. `meter` collects request
+    metrics.
 
-    Returns with everything committed. A mount that nobody has unmounted stays and answers ENOTCONN,
-    so that nothing is written below it; with `options.signals` off it is taken away. Raises OSError
-    or Refused when the mount is refused, and what could not be committed. `files` is closed on
-    return: its nursery may end.
+    All changes are committed on return. A mount that was not unmounted stays in place and fails
+    with ENOTCONN, so that nothing is written to the directory below; if `options.signals` is off,
+    it is unmounted. Raises OSError or Refused if mounting fails, and any error from the final
+    commit. `files` is closed on return, so its nursery may exit.
     """
     if taken is None:
         mounted = await trio.to_thread.run_sync(attach, mountpoint, options)
@@ -70,7 +71,7 @@ async def serve_mount(
     invalidator = operations.replies.invalidator
     if taken is not None:
         operations.restore(taken.state)
-    leaving = Leaving(files, operations, session, notifier)
+    transfer = Leaving(files, operations, session, notifier)
     try:
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
@@ -83,12 +84,12 @@ async def serve_mount(
             if door is not None:
                 await nursery.start(door.run, session.pause)
             if taken is not None:
-                leaving.take_up(taken.state)
+                transfer.take_up(taken.state)
             async with trio.open_nursery() as waiting:
                 while await session.serve(waiting):
                     assert door is not None
-                    await door.hand(leaving.prepare, *mounted.descriptors())
-                    leaving.stay()
+                    await door.hand(transfer.prepare, *mounted.descriptors())
+                    transfer.stay()
                 waiting.cancel_scope.deadline = trio.current_time() + ANSWER_S
             files.attach(NoKernel())
             await invalidator.stop(functools.partial(abort, device))
@@ -104,7 +105,7 @@ async def serve_mount(
 def build(
     files: Files, device: int, options: MountOptions, meter: Meter | None = None
 ) -> tuple[Operations, Relay, Notifier]:
-    """Put together what serves a connection."""
+    """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
     inodes.report_to(files.client.unlinked)
     notifier = Notifier(device)
@@ -115,7 +116,7 @@ def build(
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.permissions.callers = Callers(squash=options.root_squash)
     wanted = WANTED | LOCKS if hasattr(files, "setlk") else WANTED
-    if not options.root_squash:  # which needs the user of every request
+    if not options.root_squash:  # root squash needs the uid of every request
         wanted = wanted | IDMAP
     if options.exclusive:
         wanted = wanted | Init.WRITEBACK_CACHE
@@ -138,7 +139,7 @@ async def _end_on_signal(
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Write back while the mount is served still; then end it."""
+    """On SIGTERM or SIGINT, write back dirty pages while still serving, then stop."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
@@ -150,7 +151,7 @@ async def _end_on_signal(
 
 
 class Leaving:
-    """Makes a mount ready to be given to another process."""
+    """Prepares a mount for handover to another daemon, and resumes it on either side."""
 
     def __init__(
         self, files: Files, operations: Operations, session: Relay, notifier: Notifier
@@ -160,29 +161,31 @@ class Leaving:
         self._session = session
         self._notifier = notifier
 
-    async def prepare(self, taker: Hello) -> State:
-        """Settle what is under way, commit, drop what the kernel caches; give what is to be told.
+    async def prepare(self, successor: Hello) -> State:
+        """Drain requests, commit, invalidate kernel caches and return the handover state.
 
-        Raises why that is not possible now. `stay` is to follow if nobody takes it.
+        Raises CfsError if a handover is currently impossible. Call `abort` if no successor takes
+        the mount.
         """
         deadline = trio.current_time() + PATIENCE_S
         operations = self._operations
-        if operations.flags & Init.ALLOW_IDMAP and IDMAP_FEATURE not in taker.features.split():
+        if operations.flags & Init.ALLOW_IDMAP and IDMAP_FEATURE not in successor.features.split():
             raise Refused(
                 "the new daemon's version cannot serve a mount that allows id mappings; "
                 "unmount and mount again"
             )
         await self._session.settle(deadline)
         unanswered = self._session.unanswered
-        if unanswered and not taker.takes_requests and not operations.flags & Init.HAS_RESEND:
+        if unanswered and not successor.takes_requests and not operations.flags & Init.HAS_RESEND:
             raise Refused(
-                f"{len(unanswered)} programs wait for locks, and the new daemon's version cannot "
-                "go on with that on this kernel; end them, or unmount and mount again"
+                f"{len(unanswered)} programs wait for locks, and the new daemon's "
+                "version cannot resume their requests on this kernel; stop them, or "
+                "unmount and mount again"
             )
         await operations.replies.around.pause()
         handed = await self._files.hand_over(deadline)
         counts = operations.replies.inodes.counts()
-        # no lease will be told of to whoever has the kernel below: what it may use ends now
+        # the successor will not receive recalls for these leases, so expire the kernel's caches now
         await trio.to_thread.run_sync(self._notifier.drop_attributes, [ROOT_NODE, *counts])
         await operations.replies.entries.over()
         return State(
@@ -195,12 +198,12 @@ class Leaving:
         )
 
     def stay(self) -> None:
-        """Go on: nobody has taken the mount. The next `serve` takes up what waited."""
+        """Resume service after a failed handover. The next `serve` restarts blocked requests."""
         self._files.keep_on()
         self._operations.replies.around.paused = False
 
     def take_up(self, state: State) -> None:
-        """Go on with what another process has read and not answered."""
+        """Resume the requests that the previous daemon read but did not answer."""
         if state.unanswered is not None:
             self._session.unanswered = state.unanswered
         elif self._operations.flags & Init.HAS_RESEND:

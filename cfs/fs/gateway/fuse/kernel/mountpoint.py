@@ -1,16 +1,16 @@
-"""A mount point and the connection behind it: made, left behind, taken away.
+"""Mounts and unmounts a FUSE file system, and owns its /dev/fuse connection.
 
-Root calls mount(2); anybody else asks `fusermount3`, which mounts and sends the descriptor of
-/dev/fuse back over a socket (SCM_RIGHTS).
+Root calls mount(2). Other users run `fusermount3`, which mounts and returns the descriptor of
+/dev/fuse over a socket (SCM_RIGHTS).
 
-A daemon that ends, however it does, leaves its mount behind, and the kernel answers every program
-there ENOTCONN. Were it taken away, what programs write next would land in the directory below,
-without an error. Only who unmounts it takes it away, or the next mount, which goes on top: at no
-moment is the directory below open. (`fusermount3` refuses that, so mounts of users have such a
-moment.) The dead mount beneath goes when the one on top is unmounted.
+However a daemon exits, its mount stays in place and every access fails with ENOTCONN. If the mount
+were removed, programs would silently write to the directory below. A dead mount is either unmounted
+explicitly or covered by the next mount, so that the directory below is never exposed.
+(`fusermount3` refuses to cover it, so unprivileged mounts do expose the directory briefly.) The
+dead mount is removed when the one on top is unmounted.
 
-A mount that is handed to another process (`door`) takes along the device. The kernel keeps requests
-that nobody has read meanwhile.
+A handover (`handover`) passes the device to the new daemon. The kernel queues unread requests in
+the meantime.
 """
 
 from __future__ import annotations
@@ -48,21 +48,20 @@ class Mountpoint:
     def __init__(self, path: str, device: int, *, guard: int | None = None) -> None:
         self.path = mount_table.resolved(path)
         self.device = device
-        """The open /dev/fuse."""
+        """The file descriptor of /dev/fuse."""
         self._beneath = {mount.device for mount in mount_table.stack(self.path)[:-1]}
-        """Dead mounts that this one was put upon."""
+        """Device numbers of the dead mounts that this mount covers."""
         if guard is not None:
             _dismiss(guard)
 
     def descriptors(self) -> tuple[int, ...]:
-        """Give what another process needs to go on with the mount."""
+        """Return the file descriptors that a successor daemon needs to serve the mount."""
         return (self.device,)
 
     def write_back(self) -> None:
-        """Have the kernel write back all that belongs into this mount, which is to be served still.
+        """Flush the kernel's dirty pages into this mount, which must still be served.
 
-        What is mounted below it is taken away: a file system that lies on one of its files is
-        written back to that.
+        Submounts are synced and unmounted first, because one may be backed by a file in this mount.
         """
         for path in (*(mount.point for mount in mount_table.below(self.path)), self.path):
             with contextlib.suppress(OSError):
@@ -73,9 +72,9 @@ class Mountpoint:
                     detach(path, lazily=True)
 
     def leave(self) -> None:
-        """End the connection: whoever uses the mount gets ENOTCONN from now on.
+        """Close the FUSE connection, so that further accesses fail with ENOTCONN.
 
-        When somebody has unmounted it, the dead mounts beneath go, too.
+        If the mount has been unmounted, the dead mounts beneath it are removed too.
         """
         with contextlib.suppress(OSError):
             os.close(self.device)
@@ -85,17 +84,17 @@ class Mountpoint:
                 detach(self.path, lazily=True)
 
     def unmount(self) -> None:
-        """End the connection, and take the mount out of the tree if it is there still."""
-        there = mount_table.mount_at(self.path)
-        if there is not None and there.device not in self._beneath:
-            self._beneath.add(there.device)
+        """Close the FUSE connection, and unmount if the mount is still attached."""
+        top = mount_table.mount_at(self.path)
+        if top is not None and top.device not in self._beneath:
+            self._beneath.add(top.device)
         self.leave()
 
 
 def _dismiss(guard: int) -> None:
-    """Let go the process that would take the mount away when this one ends.
+    """Stop an older daemon's auto-unmount process without triggering the unmount.
 
-    A daemon of a version that has one hands its pipe over; a line there means that it may go.
+    Such a daemon hands over the pipe to that process. A newline on the pipe makes the process exit.
     """
     with contextlib.suppress(OSError):
         os.write(guard, b"\n")
@@ -103,11 +102,11 @@ def _dismiss(guard: int) -> None:
 
 
 def attach(path: str, options: MountOptions) -> Mountpoint:
-    """Mount; upon a dead mount where there is one. Raises OSError, Refused."""
+    """Mount at `path`, on top of a dead mount if there is one. Raises OSError, Refused."""
     path = mount_table.resolved(path)
     while len(mount_table.stack(path)) > 1 and is_dead(path):
-        detach(path, lazily=True)  # one that is dead is enough to keep the directory below shut
-    device = _mount(path, options) if os.geteuid() == 0 else _ask_fusermount(path, options)
+        detach(path, lazily=True)  # one dead mount is enough to cover the directory below
+    device = _mount(path, options) if os.geteuid() == 0 else _run_fusermount(path, options)
     os.set_blocking(device, False)
     return Mountpoint(path, device)
 
@@ -132,7 +131,7 @@ def _mount(path: str, options: MountOptions) -> int:
 
 
 def _kind(path: str) -> int:
-    """Give the type that the mount's root must have."""
+    """Return the file type that the mount's root must have."""
     try:
         return stat.S_IFMT(Path(path).stat().st_mode)
     except OSError as error:
@@ -142,27 +141,27 @@ def _kind(path: str) -> int:
 
 
 def _mount_2(name: str, path: str, flags: int, words: str) -> None:
-    done = _libc.mount(
+    result = _libc.mount(
         os.fsencode(name), os.fsencode(path), b"fuse.cfs", ctypes.c_ulong(flags), os.fsencode(words)
     )
-    if done:
+    if result:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), path)
 
 
-def _ask_fusermount(path: str, options: MountOptions) -> int:
+def _run_fusermount(path: str, options: MountOptions) -> int:
     if is_dead(path):
         detach(path, lazily=True)
     ours, theirs = socket.socketpair()
     with ours, theirs:
         command = [_FUSERMOUNT, "-o", ",".join(sorted(options.words())), "--", path]
-        done = subprocess.run(  # noqa: S603 fixed words and a path
+        result = subprocess.run(  # noqa: S603 fixed words and a path
             command, env={**os.environ, "_FUSE_COMMFD": str(theirs.fileno())}, check=False,
             pass_fds=(theirs.fileno(),), capture_output=True, text=True,
         )  # fmt: skip
         theirs.close()
-        if done.returncode:
-            raise Refused(f"{path} was not mounted: {done.stderr.strip()}")
+        if result.returncode:
+            raise Refused(f"{path} was not mounted: {result.stderr.strip()}")
         _, descriptors, _, _ = socket.recv_fds(ours, 1, 1)
     if not descriptors:
         raise Refused(f"{path} was not mounted: {_FUSERMOUNT} sent no descriptor")

@@ -1,4 +1,8 @@
-"""Handlers of names: found in the leased cache at once, changed by the shard or ahead of it."""
+"""FUSE handlers for lookups and namespace changes.
+
+Lookups are served from the leased cache where possible. Changes either wait for the shard or, in a
+delegated directory, complete asynchronously.
+"""
 
 from __future__ import annotations
 
@@ -21,19 +25,19 @@ _RENAME = RENAME_NOREPLACE | RENAME_EXCHANGE
 
 
 class Names(Handlers):
-    """Name handlers."""
+    """FUSE handlers that look up, create, remove and rename directory entries."""
 
     def lookup(self, request: Request) -> Answer:
-        """LOOKUP."""
+        """Handle the FUSE LOOKUP request."""
         parent, name = request.node, request.names[0]
         caller = self.caller(request)
         if self.reopening.expects(request.pid):
             return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
         if caller is None and self.files.is_absent(parent, name):
-            # as it is before every file that is made
-            life = self.entries.give(parent, name, self.attr_s(parent), raced=None)
-            if life:
-                return message.absence(life)
+            # fast path: a negative lookup precedes every file creation
+            timeout_s = self.entries.give(parent, name, self.attr_s(parent), raced=None)
+            if timeout_s:
+                return message.absence(timeout_s)
         try:
             attr = self.files.try_lookup(parent, name, caller=caller)
         except FsError as error:
@@ -42,7 +46,7 @@ class Names(Handlers):
             return self._absent(parent, name, error)
         if attr is None:
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
-        entry = functools.partial(self.entry, attr, parent, name, asker=request.pid)
+        entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
         return self.told(attr, entry)
 
     async def _find_and_keep(self, parent: int, name: bytes, *, caller: Caller | None) -> Attr:
@@ -61,7 +65,7 @@ class Names(Handlers):
 
     async def _lookup(
         self, find: Callable[..., Awaitable[Attr]], parent: int, name: bytes,
-        caller: Caller | None, asker: int,
+        caller: Caller | None, thread: int,
     ) -> bytes:  # fmt: skip
         try:
             attr = await find(parent, name, caller=caller)
@@ -70,82 +74,82 @@ class Names(Handlers):
                 raise
             return self._absent(parent, name, error)
         await self.invalidator.grown(attr.ino, attr.size)
-        return self.entry(attr, parent, name, asker=asker)
+        return self.entry(attr, parent, name, thread=thread)
 
     def _absent(self, parent: int, name: bytes, error: FsError) -> bytes:
-        """Say that there is no such name, and for how long that is sure."""
-        life = self.replies.entry_s(parent, name, 0)
-        if not life:
+        """Return a cacheable negative entry, or raise `error` if it must not be cached."""
+        timeout_s = self.replies.entry_s(parent, name, 0)
+        if not timeout_s:
             raise error
-        return message.absence(life)
+        return message.absence(timeout_s)
 
-    async def _made(self, making: Awaitable[Attr], parent: int, name: bytes) -> bytes:
-        attr = await making
+    async def _created(self, creation: Awaitable[Attr], parent: int, name: bytes) -> bytes:
+        attr = await creation
         await self.invalidator.grown(attr.ino, attr.size)
         return self.entry(attr, parent, name)
 
     def forget(self, request: Request) -> Answer:
-        """FORGET."""
+        """Handle the FUSE FORGET request."""
         self.inodes.forget(((request.node, request.fields[0]),))
         return None
 
     def batch_forget(self, request: Request) -> Answer:
-        """BATCH_FORGET."""
+        """Handle the FUSE BATCH_FORGET request."""
         size = FORGET_ONE.size * request.fields[0]
         self.inodes.forget(FORGET_ONE.iter_unpack(request.data[:size]))
         return None
 
     def readlink(self, request: Request) -> Answer:
-        """READLINK."""
+        """Handle the FUSE READLINK request."""
         target = self.files.try_readlink(request.node)
         return self.files.readlink(request.node) if target is None else target
 
     def symlink(self, request: Request) -> Answer:
-        """SYMLINK."""
+        """Handle the FUSE SYMLINK request."""
         name, target = request.names[0], request.names[1]
         maker = self.maker(request)
         mode = stat.S_IFLNK | 0o777
-        made = self.files.try_create(request.node, name, mode, target=target, **maker)
-        if made is not None:
-            return self.entry(made, request.node, name)
-        making = self.files.symlink(request.node, name, target, **maker)
-        return self._made(making, request.node, name)
+        created = self.files.try_create(request.node, name, mode, target=target, **maker)
+        if created is not None:
+            return self.entry(created, request.node, name)
+        creation = self.files.symlink(request.node, name, target, **maker)
+        return self._created(creation, request.node, name)
 
     def mknod(self, request: Request) -> Answer:
-        """MKNOD."""
+        """Handle the FUSE MKNOD request."""
         mode, rdev, umask, _ = request.fields
         parent, name, maker = request.node, request.names[0], self.maker(request, mode)
-        making = self.files.mknod(parent, name, mode, rdev, umask=umask, **maker)
-        return self._made(making, parent, name)
+        creation = self.files.mknod(parent, name, mode, rdev, umask=umask, **maker)
+        return self._created(creation, parent, name)
 
     def mkdir(self, request: Request) -> Answer:
-        """MKDIR."""
+        """Handle the FUSE MKDIR request."""
         mode, umask = stat.S_IFDIR | stat.S_IMODE(request.fields[0]), request.fields[1]
         parent, name, maker = request.node, request.names[0], self.maker(request)
-        made = self.files.try_create(parent, name, mode, umask=umask, **maker)
-        if made is not None:
-            return self.entry(made, parent, name)
-        making = self.files.mkdir(parent, name, mode, umask=umask, **maker)
-        return self._made(making, parent, name)
+        created = self.files.try_create(parent, name, mode, umask=umask, **maker)
+        if created is not None:
+            return self.entry(created, parent, name)
+        creation = self.files.mkdir(parent, name, mode, umask=umask, **maker)
+        return self._created(creation, parent, name)
 
     def link(self, request: Request) -> Answer:
-        """LINK."""
+        """Handle the FUSE LINK request."""
         ino, parent, name = request.fields[0], request.node, request.names[0]
         caller = self.caller(request)
         linked = self.files.try_link(ino, parent, name, caller=caller)
         if linked is not None:
             return self.told(linked, functools.partial(self.entry, linked, parent, name))
-        return self._made(self.files.link(ino, parent, name, caller=caller), parent, name)
+        return self._created(self.files.link(ino, parent, name, caller=caller), parent, name)
 
     def unlink(self, request: Request) -> Answer:
-        """UNLINK."""
+        """Handle the FUSE UNLINK request."""
         name, caller = (request.node, request.names[0]), self.caller(request)
         if self._is_decided(name) and self.files.try_unlink(*name, caller=caller):
             return DONE
         return self._remove(request, functools.partial(self.files.unlink, *name), name)
 
     def rmdir(self, request: Request) -> Answer:
-        """RMDIR."""
+        """Handle the FUSE RMDIR request."""
         name, caller = (request.node, request.names[0]), self.caller(request)
         if self._is_decided(name) and self.files.try_rmdir(*name, caller=caller):
             return DONE
@@ -161,16 +165,16 @@ class Names(Handlers):
         return DONE
 
     def rename(self, request: Request) -> Answer:
-        """RENAME."""
+        """Handle the FUSE RENAME request."""
         return self._rename(request, request.fields[0], 0)
 
     def rename2(self, request: Request) -> Answer:
-        """RENAME2: with RENAME_NOREPLACE, RENAME_EXCHANGE or RENAME_WHITEOUT."""
+        """Handle FUSE RENAME2, with RENAME_NOREPLACE, RENAME_EXCHANGE or RENAME_WHITEOUT."""
         new_parent, flags, _ = request.fields
         if flags & ~RENAME_NOREPLACE == whiteout.WHITEOUT:
             move = request.node, request.names[0], new_parent, request.names[1]
             moving = functools.partial(
-                whiteout.move, self.files, move, flags, aside=b".whiteout-%d" % request.unique,
+                whiteout.move, self.files, move, flags, temporary=b".whiteout-%d" % request.unique,
                 maker=self.maker(request),
             )  # fmt: skip
             return self._remove(request, moving, move[:2], move[2:])

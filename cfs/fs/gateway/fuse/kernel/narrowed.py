@@ -1,11 +1,11 @@
-"""Mounts that show or allow less than all: a sub-directory, no changes.
+"""Restricted mounts: read-only, or confined to a subdirectory.
 
-Both are tables of handlers around the table of `operations`, so whole mounts pay nothing.
+Both wrap the dispatch table of `operations`, so unrestricted mounts have no overhead.
 
-A mount of a sub-directory has that directory for its root: the kernel's node 1. It is served only
-nodes that it was given by name before, so no number leads to what lies outside; file handles
-(EXPORT_SUPPORT), which are numbers, are not offered. What somebody moves out of the directory while
-this kernel knows it stays reachable by what is open, as with a bind mount.
+A subdirectory mount has that directory as its root, FUSE node 1. It serves only nodes that the
+kernel has looked up by name, so no inode number leads outside. File handles (EXPORT_SUPPORT) are
+inode numbers and are therefore disabled. As with a bind mount, an inode that is moved out of the
+directory while the kernel knows it stays reachable through open descriptors.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _CHANGES = (
     Opcode.COPY_FILE_RANGE_64,
 )  # fmt: skip
 _WITH_NODE = frozenset({Opcode.LINK, Opcode.RENAME, Opcode.RENAME2})
-"""Requests whose body begins with another node."""
+"""FUSE requests whose body begins with a second node id."""
 _FREE = frozenset({Opcode.FORGET, Opcode.BATCH_FORGET})
 
 
 def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
-    """Answer EROFS to every change, whatever the kernel lets through (a remount)."""
+    """Wrap a dispatch table to fail every change with EROFS, even after a remount."""
 
     def refuse(request: Request) -> Answer:
         del request
@@ -63,7 +63,7 @@ def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
 
 
 def confined(table: dict[int, Handler], root: int, inodes: Inodes) -> dict[int, Handler]:
-    """Let the kernel's root be the directory `root`, and nothing be reached that is not below."""
+    """Wrap a dispatch table to expose only the subtree under the directory `root`."""
     return {
         opcode: handler if opcode in _FREE else _confine(opcode, handler, root, inodes)
         for opcode, handler in table.items()

@@ -36,7 +36,7 @@ from typing import NamedTuple
 
 
 class Opcode(IntEnum):
-    """What a request wants."""
+    """The type of a FUSE request."""
 
     LOOKUP = 1
     FORGET = 2
@@ -92,7 +92,7 @@ class Opcode(IntEnum):
 
 
 class Layout(NamedTuple):
-    """What follows the header: a structure, then strings; what is left is data."""
+    """The layout of a FUSE request body: a structure, then strings, then data."""
 
     body: Struct | None = None
     names: int = 0
@@ -158,9 +158,9 @@ LAYOUTS: dict[int, Layout] = {
     Opcode.STATX: Layout(Struct("=IIQII")),
     Opcode.COPY_FILE_RANGE_64: Layout(_COPY),
 }
-"""Requests without a row are answered ENOSYS."""
+"""The body layout of each FUSE opcode. Unlisted opcodes fail with ENOSYS."""
 
 UNANSWERED = frozenset(
     {Opcode.FORGET, Opcode.BATCH_FORGET, Opcode.INTERRUPT, Opcode.NOTIFY_REPLY, Opcode.DESTROY}
 )
-"""The kernel waits for no answer to these, or may not be there any more to take it."""
+"""FUSE requests for which the kernel expects no reply, or may no longer accept one."""

@@ -1,4 +1,4 @@
-"""The table of handlers: which method answers which request."""
+"""The dispatch table that maps FUSE opcodes to handler methods."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 
 
 class Operations:
-    """The handlers of one mount, and what it has agreed on with the kernel."""
+    """The FUSE handlers of one mount and its negotiated capabilities."""
 
     def __init__(
         self, files: Files, inodes: Inodes, invalidator: Invalidator, entries: Entries
@@ -37,19 +37,19 @@ class Operations:
         self._spans = Spans(replies, self._contents)
         self._controls = Controls(replies)
         self.flags = 0
-        """What was agreed on."""
+        """The flags negotiated in FUSE INIT."""
         self.initialized = trio.Event()
-        """Waiters run once INIT has been answered."""
+        """Set when FUSE INIT is answered; waiters run only after the reply is sent."""
 
     def restore(self, state: State) -> None:
-        """Go on with what another process gave the kernel below."""
+        """Restore the kernel-facing state that the previous mount daemon handed over."""
         self.agreed(state.agreed)
         self.replies.inodes.restore(state.counts, state.tainted)
         for handle, ino in state.files.directories:
             self._directories.listed(handle, ino)
 
     def agreed(self, flags: int) -> None:
-        """Take in what kernel and daemon have agreed on."""
+        """Configure the handlers for the flags negotiated in FUSE INIT."""
         self.flags = flags
         self.initialized.set()
         replies, contents = self.replies, self._contents
@@ -59,13 +59,13 @@ class Operations:
         contents.drops_first = bool(flags & Init.DIRECT_IO_ALLOW_MMAP)  # both came with Linux 6.6
         replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
         contents.open_flags = ~os.O_APPEND if replies.inodes.writes_back else -1
-        # the kernel lets root pass where a squashed one must not
+        # with cached entries, the kernel would let a squashed root traverse any directory
         replies.entries.enabled = bool(
             flags & Init.HAS_EXPIRE_ONLY and not permissions.callers.squash
         )
 
     def table(self) -> dict[int, Handler]:
-        """Give the handlers by opcode. What has none is answered ENOSYS."""
+        """Return the handlers by opcode. Opcodes without a handler fail with ENOSYS."""
         attributes, names, directories = self._attributes, self._names, self._directories
         contents, spans, controls = self._contents, self._spans, self._controls
         table: dict[int, Handler] = {

@@ -1,12 +1,11 @@
-"""A connection whose requests outlast the process that has read them.
+"""A FUSE session that carries blocked lock requests across a daemon handover.
 
-Locks are waited for as long as others hold them, so a daemon that gives its mount to another one
-cannot wait for them. Nor may it leave them: the kernel sends a request once, and its caller would
-wait for ever, unkillable. (Since 7.40 the kernel can be asked to send again what is not answered;
-most have no such call.) So these requests go along, as the kernel has written them, and are taken
-up by whoever serves next: the other process, or this one when nobody takes the mount.
+A lock request can block indefinitely, so a handover cannot wait for it. Nor can it be dropped: the
+kernel sends a request only once, and its caller would hang unkillably. (Since 7.40 the kernel can
+resend unanswered requests, but most kernels are older.) These requests are therefore handed over in
+wire format and restarted by the successor, or by this daemon if the handover fails.
 
-Their place in line is given up: who waited for a lock waits behind the others then.
+A restarted request loses its position in the lock's wait queue.
 """
 
 from __future__ import annotations
@@ -20,13 +19,13 @@ from cfs.fs.gateway.fuse.kernel.session import Session
 
 
 class Relay(Session):
-    """Serves one connection, from where another process or `settle` left it."""
+    """A FUSE session that restarts the requests suspended by a handover or by `settle`."""
 
     unanswered: tuple[bytes, ...] = ()
-    """Requests that were read and are to be taken up by the next `serve`."""
+    """Suspended FUSE requests, which the next `serve` restarts."""
 
     async def serve(self, nursery: trio.Nursery) -> bool:
-        """See `Session.serve`."""
+        """Restart the suspended requests, then serve as `Session.serve` does."""
         self._nursery = nursery
         unanswered, self.unanswered = self.unanswered, ()
         for request in unanswered:
@@ -40,11 +39,11 @@ class Relay(Session):
         request, scope = self._waiting[unique]
         await super()._wait(opcode, unique, work)
         if self._dropping and scope.cancelled_caught:
-            self.unanswered += (_written(request),)
+            self.unanswered += (_encode(request),)
 
 
-def _written(request: Request) -> bytes:
-    """Give a request of a lock as the kernel wrote it."""
+def _encode(request: Request) -> bytes:
+    """Encode a lock request back into its FUSE wire format."""
     assert request.opcode == Opcode.SETLKW
     layout = LAYOUTS[request.opcode].body
     assert layout is not None

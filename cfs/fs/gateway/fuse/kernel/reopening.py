@@ -21,10 +21,10 @@ class Reopening:
 
     def __init__(self) -> None:
         self._refused: dict[int, tuple[int, float]] = {}
-        """By thread, the inode that was gone (0 for a CREATE), and until when it is expected."""
+        """By thread: the removed inode (0 for a CREATE), and the deadline for the retry."""
 
     def refused(self, thread: int, ino: int = 0) -> None:
-        """Note that a thread is answered ESTALE."""
+        """Record that a thread's open is refused with ESTALE."""
         self._refused[thread] = ino, trio.current_time() + RETRY_S
         if len(self._refused) > THREADS_MAX:
             del self._refused[next(iter(self._refused))]

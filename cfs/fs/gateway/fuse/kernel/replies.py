@@ -1,13 +1,12 @@
-"""What the handlers build their answers from, and the rules of what the kernel may cache.
+"""State shared by the FUSE handlers, and the rules for the kernel's cache timeouts.
 
-A handler is called with a request and gives an answer's bytes, or None where none is wanted, or,
-when something has to be waited for, a coroutine that gives the bytes later: only then is there a
-task. It takes from the request what it needs before it returns, since the next one is read into
-the same buffer. Errors are raised.
+A handler takes a request and returns the reply body, None if no reply is expected, or a coroutine
+if it must wait. Only a coroutine gets a task. A handler must copy any request data that it needs
+before returning, because the next request reuses the buffer. Errors are raised.
 
-Attributes live in the kernel for as long as the lease is sure to last, and not at all while an
-invalidation is on its way (`invalidate`). Names, present and absent, live there for a short time
-while the lease on their directory lasts (`entries`).
+The kernel caches attributes for the guaranteed remainder of the lease, and not at all during an
+invalidation (`invalidate`). It caches positive and negative directory entries briefly, while their
+directory is leased (`entries`).
 """
 
 from __future__ import annotations
@@ -34,16 +33,16 @@ Later = Coroutine[Any, Any, bytes]
 Answer = bytes | Later | None
 Handler = Callable[[Request], Answer]
 
-TAKEN_IN_S = 0.5
-"""Within this time callers on a busy machine have taken in what they were answered."""
+REPLY_APPLIED_S = 0.5
+"""The time within which the kernel is assumed to apply a reply, even under load."""
 UNLEASED_MAX = 1024
-"""Inodes of which it is remembered when their attributes were given."""
+"""Maximum number of inodes whose last uncacheable attribute reply is tracked."""
 DONE = b""
-"""The body of an answer that says only that it was done."""
+"""The empty body of a successful FUSE reply."""
 
 
 class Replies:
-    """What all handlers of a mount share."""
+    """The state and reply encoders shared by all FUSE handlers of a mount."""
 
     def __init__(
         self, files: Files, inodes: Inodes, invalidator: Invalidator, entries: Entries
@@ -56,12 +55,12 @@ class Replies:
         self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
         self._unleased: dict[int, float] = {}
-        """When attributes that do not live in the kernel were last given, by inode."""
+        """The time of the last uncacheable attribute reply, by inode."""
         self.root = 0
-        """The root's inode, when the mount shows only what is below it."""
+        """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
 
     def attr_s(self, ino: int) -> float:
-        """Give the lifetime of attributes that the kernel is about to be given, seconds."""
+        """Return the cache timeout, in seconds, for attributes about to be sent to the kernel."""
         left_s = 0.0 if self.invalidator.pending(ino) else self.files.trust_left_s(ino)
         if not left_s:
             self._unleased.pop(ino, None)
@@ -71,46 +70,46 @@ class Replies:
         return left_s
 
     def overtaken(self, ino: int, since: float) -> bool:
-        """Tell whether a caller may have taken other attributes in since then."""
-        return self._unleased.get(ino, -math.inf) > since - TAKEN_IN_S
+        """Return whether the kernel may have applied another attribute reply after `since`."""
+        return self._unleased.get(ino, -math.inf) > since - REPLY_APPLIED_S
 
     def entry_s(self, parent: int, name: bytes, ino: int, *, raced: int | None = None) -> float:
-        """Give the lifetime of a name in the kernel, seconds; `ino` 0: absent.
+        """Return a directory entry's cache timeout in seconds; `ino` is 0 for a negative entry.
 
-        `raced`: the thread that takes the answer in, where it may do so without the lock.
+        `raced` is the thread that applies the reply, if it may do so without the directory lock.
         """
         left_s = self.attr_s(parent) if self.files.said(parent, name) == ino else 0.0
         return self.entries.give(parent, name, left_s, raced=raced)
 
-    def entry(self, attr: Attr, parent: int, name: bytes, *, asker: int | None = None) -> bytes:
-        """Encode an entry, and count it: the kernel will forget it as often as it is given.
+    def entry(self, attr: Attr, parent: int, name: bytes, *, thread: int | None = None) -> bytes:
+        """Encode a directory entry reply and increment the inode's lookup count.
 
-        `asker`: the thread whose LOOKUP this answers, which may refresh a name the kernel has.
+        `thread` is the sender of a LOOKUP, which may be revalidating a cached entry.
         """
         ino = attr.ino
-        raced = asker if asker is not None and self.inodes.known(ino) else None
+        raced = thread if thread is not None and self.inodes.known(ino) else None
         self.inodes.looked_up(ino)
         self.inodes.shown(attr)
         return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
 
     def told(self, attr: Attr, answer: Callable[[], bytes]) -> Answer:
-        """Give an answer that tells a file's size, once the kernel may hear of it."""
+        """Return a reply that contains a file size, deferred until zero padding is invalidated."""
         if self.invalidator.hides(attr.ino, attr.size):
-            return self._told(attr, answer)
+            return self._deferred_reply(attr, answer)
         return answer()
 
-    async def _told(self, attr: Attr, answer: Callable[[], bytes]) -> bytes:
+    async def _deferred_reply(self, attr: Attr, answer: Callable[[], bytes]) -> bytes:
         await self.invalidator.grown(attr.ino, attr.size)
         return answer()
 
     def attributes(self, attr: Attr, *, set_here: bool = False) -> bytes:
-        """Encode attributes; `set_here`: they answer a SETATTR."""
+        """Encode an attribute reply; `set_here` marks a reply to SETATTR."""
         self.inodes.shown(attr, set_here=set_here)
         return message.attributes(attr, self.attr_s(attr.ino))
 
 
 class Handlers:
-    """Handlers of one kind, with what they share at hand."""
+    """Base class for a group of FUSE handlers, with shortcuts to the shared state."""
 
     def __init__(self, replies: Replies) -> None:
         self.replies = replies
@@ -126,7 +125,7 @@ class Handlers:
         self.entry, self.told = replies.entry, replies.told
 
 
-async def done(doing: Awaitable[Any]) -> bytes:
-    """Answer that something is done, once it is."""
-    await doing
+async def done(operation: Awaitable[Any]) -> bytes:
+    """Await an operation and return an empty success reply."""
+    await operation
     return DONE

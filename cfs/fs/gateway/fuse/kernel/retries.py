@@ -1,8 +1,8 @@
-"""Tells whether the kernel tries a system call again that is answered ESTALE.
+"""Detects whether the kernel retries a system call that fails with ESTALE.
 
-It does for every call that begins with a path. Callers inside the kernel begin with what they have
-looked up: mount(2) of an overlay makes its directories so, and the NFS server runs in threads of
-the kernel's own. They give ESTALE on as an error.
+The kernel retries every call that starts from a path. In-kernel callers start from entries that
+they have already looked up, and report ESTALE as an error. Examples are overlayfs, which creates
+its directories during mount(2), and the NFS server, which runs in kernel threads.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 
 _MOUNTING = {429, 431, 432, 442}
-"""move_mount, fsconfig, fsmount, mount_setattr: the same on every machine."""
+"""System call numbers of move_mount, fsconfig, fsmount and mount_setattr on all CPUs."""
 _MOUNT = {
     "x86_64": 165,
     "aarch64": 40,
@@ -23,14 +23,14 @@ _MOUNT = {
 
 
 def tries_again(task: int) -> bool:
-    """Tell whether a thread that waits for an answer comes again after ESTALE.
+    """Return whether a thread that is blocked in a FUSE request retries after ESTALE.
 
-    What cannot be seen from here is taken for a program like most.
+    A thread that cannot be inspected is assumed to be an ordinary program.
     """
     directory = Path(f"/proc/{task}")
     try:
         if not (directory / "cmdline").read_bytes():
-            return False  # a thread of the kernel
+            return False  # a kernel thread
         number = (directory / "syscall").read_text().partition(" ")[0]
     except OSError:
         return True

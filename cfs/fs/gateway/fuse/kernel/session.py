@@ -1,16 +1,15 @@
-"""One connection to the kernel: INIT, the read loop, the requests that wait.
+"""One FUSE connection: INIT, the read loop, blocked requests and interrupts.
 
-Requests are read without blocking: their heads into one buffer, what follows where it may stay
-(`Landing`), so that the data of a large WRITE are never copied. Where a handler knows the answer it
-is written at once; otherwise its coroutine becomes a task. When nothing is there to be read and
-nobody waits for this process's other work, it looks again a few times before it sleeps in epoll:
-the next request of a busy caller comes sooner than a sleep takes. After a burst of requests others
-have their turn.
+Requests are read without blocking. Headers go into one buffer and the rest into a `ReceiveBuffer`,
+where it can stay, so the data of a large WRITE is never copied. A reply that a handler returns
+directly is written at once; a coroutine becomes a task. When no request is readable or blocked, the
+loop polls a few times before it sleeps in epoll, because a busy caller's next request arrives
+sooner than a sleep would end. The loop yields to other tasks after each burst of requests.
 
-A wait for a lock ends, with EINTR, at any signal to its caller (INTERRUPT). Anything else goes on,
-as on a local file system, unless the caller is being killed (`signals`): then it is given up when
-it is not answered within some time. So nobody waits unkillably for a cluster that is gone.
-Whatever a request is, nothing it does ends the loop.
+Any signal to the caller (INTERRUPT) ends a lock wait with EINTR. Other requests continue, as on a
+local file system, unless the caller is being killed (`signals`): then they are cancelled after a
+grace period. No process therefore hangs unkillably on an unreachable cluster. A failing request
+never ends the loop.
 """
 
 from __future__ import annotations
@@ -38,18 +37,20 @@ _LOG = structlog.get_logger()
 MAJOR, MINOR_MIN, MINOR = 7, 31, 45
 PAGES_MAX = WRITE_BYTES_MAX // 4096
 BACKGROUND = 64
-"""Reads ahead and asynchronous requests the kernel has under way with us."""
-LOOKS = 20
-"""Looks for the next request, about a microsecond each, before sleeping: without, a
-stat takes 27 us of processor time, not 23, and a write of 4 KiB 25, not 12."""
+"""Maximum number of readahead and asynchronous requests that the kernel has in flight."""
+POLLS = 20
+"""Number of polls for the next request, about 1 µs each, before sleeping.
+
+Polling cuts the CPU time of a stat from 27 to 23 µs, and of a 4 KiB write from 25 to 12 µs.
+"""
 BURST = 48
-"""Requests, or 32 KiB of them, before other tasks have a turn."""
+"""Requests served before yielding to other tasks; each 32 KiB counts as one more."""
 JOINED_BYTES_MAX = 1 << 14
-"""An answer up to this long is copied behind its header: cheaper than a second buffer."""
+"""Replies up to this size are copied after their header, which is cheaper than writev."""
 REQUESTS_MAX = 4096
-"""Requests that wait; more stay in the kernel. Each is a process that waits."""
+"""Maximum number of blocked requests, one per caller; the rest queue in the kernel."""
 INTERRUPT_S = 2.0
-"""How long a request may take once its caller is being killed; how often that is looked at."""
+"""Interval for checking whether an interrupted request's caller is being killed."""
 
 WANTED = (
     Init.ASYNC_READ | Init.ATOMIC_O_TRUNC | Init.EXPORT_SUPPORT | Init.BIG_WRITES
@@ -58,30 +59,38 @@ WANTED = (
     | Init.DONT_MASK | Init.POSIX_ACL | Init.HANDLE_KILLPRIV_V2 | Init.INIT_EXT
     | Init.HAS_EXPIRE_ONLY | Init.HAS_RESEND | Init.DIRECT_IO_ALLOW_MMAP
 )  # fmt: skip
-"""Asked for where the kernel has it. AUTO_INVAL_DATA: the kernel asks for attributes, whose life
-ends with the lease, before it reads from its pages. DONT_MASK: an inherited access list counts
-instead of the umask. WRITEBACK_CACHE is for exclusive mounts only:
-docs/design/mount.md."""
+"""The FUSE capabilities to enable if the kernel offers them.
+
+AUTO_INVAL_DATA makes the kernel refresh attributes, which expire with the lease, before it reads
+cached pages. DONT_MASK lets a default ACL override the umask. WRITEBACK_CACHE is for exclusive
+mounts only: see docs/design/mount.md.
+"""
 LOCKS = Init.POSIX_LOCKS | Init.FLOCK_LOCKS
 IDMAP = Init.ALLOW_IDMAP | Init.SETXATTR_EXT
-"""Both or neither: either keeps older software from taking the mount over."""
+"""Capabilities for idmapped mounts, enabled only together.
+
+Either one prevents older releases from taking the mount over.
+"""
 
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
-_READING_ENDS = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
+_DISCONNECTED = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
 _LOOKED_UP = frozenset({Opcode.READLINK})
-"""Where the inode went after its name was looked up: at ESTALE the kernel looks the name up again,
-so a name that others replace all the time is never absent. For OPEN see `reopening`."""
-_READING_GOES_ON = frozenset({errno.ENOENT, errno.EINTR})
+"""Requests that report an inode removed since its lookup as ESTALE instead of ENOENT.
+
+The kernel then repeats the lookup, so an entry that other clients keep replacing never appears
+absent. For OPEN see `reopening`.
+"""
+_READ_AGAIN = frozenset({errno.ENOENT, errno.EINTR})
 
 
 def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[bytes, int]:
-    """Give the answer to INIT and the flags agreed on.
+    """Return the reply to FUSE INIT and the negotiated flags.
 
-    Raises Malformed when kernel and daemon cannot understand each other.
+    Raises Malformed if the kernel's protocol version is unsupported.
     """
     major, minor, readahead, flags = fields
     if major > MAJOR:
-        return _INIT_OUT.pack(MAJOR, MINOR, *[0] * 11), 0  # it will ask again
+        return _INIT_OUT.pack(MAJOR, MINOR, *[0] * 11), 0  # the kernel repeats INIT
     if major < MAJOR or minor < MINOR_MIN:
         raise Malformed(f"the kernel speaks FUSE {major}.{minor}; mount with Linux 5.2 or later")
     if flags & Init.INIT_EXT and len(more) >= 4:
@@ -97,7 +106,7 @@ def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[b
 
 
 class Session:
-    """Serves one connection."""
+    """Reads, dispatches and answers the requests of one FUSE connection."""
 
     def __init__(
         self, device: int, handlers: dict[int, Handler], landing: Landing, *, wanted: int,
@@ -115,16 +124,16 @@ class Session:
         }
         self._head = memoryview(bytearray(HEAD_BYTES))
         self._waiting: dict[int, tuple[Request, trio.CancelScope]] = {}
-        self._room = trio.Event()
+        self._slot_freed = trio.Event()
         self._reading = trio.CancelScope()
         self._settled = trio.Event()
         self._dropping = False
         self._nursery: trio.Nursery
 
     async def serve(self, nursery: trio.Nursery) -> bool:
-        """Answer requests until the mount is gone, or (True) `pause`.
+        """Serve FUSE requests; return False when unmounted, or True when paused.
 
-        What waits goes on in `nursery`.
+        Blocked requests continue in `nursery`.
         """
         self._nursery = nursery
         with trio.CancelScope() as self._reading:
@@ -136,10 +145,10 @@ class Session:
         self._reading.cancel()
 
     async def settle(self, deadline: float) -> None:
-        """Return when no request is under way; waits for locks are dropped, unanswered.
+        """Wait for in-flight requests, then cancel lock waits without answering them.
 
-        The kernel must be told to say those again (`Notifier.resend`). Raises DeadlineExceeded:
-        then none was dropped.
+        The cancelled requests must be restarted (`Relay`, `Notifier.resend`). Raises
+        DeadlineExceeded, in which case none was cancelled.
         """
         while any(r.opcode != Opcode.SETLKW for r, _ in self._waiting.values()):
             self._settled = trio.Event()
@@ -157,24 +166,24 @@ class Session:
 
     async def _serve(self) -> None:
         device, head, landing = self._device, self._head, self._landing
-        looks = served = 0
+        polls = served = 0
         while True:
             try:
                 count = os.readv(device, (head, landing.room))
             except BlockingIOError:
-                looks += 1
-                if looks < LOOKS and not self._waiting:
+                polls += 1
+                if polls < POLLS and not self._waiting:
                     continue
-                looks = served = 0
+                polls = served = 0
                 await trio.lowlevel.wait_readable(device)
                 continue
             except OSError as error:
-                if error.errno in _READING_ENDS:
+                if error.errno in _DISCONNECTED:
                     return
-                if error.errno not in _READING_GOES_ON:
+                if error.errno not in _READ_AGAIN:
                     raise
                 continue
-            looks = 0
+            polls = 0
             if not count:
                 return
             self._take(count)
@@ -183,11 +192,11 @@ class Session:
                 served = 0
                 await trio.lowlevel.checkpoint()
                 while len(self._waiting) >= REQUESTS_MAX:
-                    self._room = trio.Event()
-                    await self._room.wait()
+                    self._slot_freed = trio.Event()
+                    await self._slot_freed.wait()
 
     def _take(self, count: int) -> None:
-        """Answer the request in the buffer, or start what will."""
+        """Dispatch the FUSE request in the buffer: reply at once or start a task."""
         landed = self._landing.room[: count - HEAD_BYTES] if count > HEAD_BYTES else None
         try:
             request = decode(self._head, count, landed)
@@ -204,42 +213,42 @@ class Session:
         try:
             answer = handler(request)
         except Exception as error:
-            self._refuse(opcode, request.unique, error)
+            self._reply_error(opcode, request.unique, error)
             if opcode == Opcode.INIT:
                 raise
-            return  # nothing else that a request does ends the mount
+            return  # only a failed INIT ends the mount
         if isinstance(answer, bytes):
-            self._answer(request.unique, answer)
+            self._reply(request.unique, answer)
         elif answer is not None:
             self._waiting[request.unique] = (request, trio.CancelScope())
             self._nursery.start_soon(self._wait, opcode, request.unique, answer)
 
     async def _wait(self, opcode: int, unique: int, work: Later) -> None:
-        """Answer when `work` is done."""
+        """Await a blocked handler and send its reply."""
         scope = self._waiting[unique][1]
         try:
             with scope:
-                self._answer(unique, await work)
+                self._reply(unique, await work)
                 return
             if not self._dropping:
                 self._write(message.refusal(unique, errno.EINTR))
         except Exception as error:  # noqa: BLE001 nothing a request does ends the mount
-            self._refuse(opcode, unique, error)
+            self._reply_error(opcode, unique, error)
         finally:
             del self._waiting[unique]
             self._settled.set()
             if len(self._waiting) < REQUESTS_MAX:
-                self._room.set()
+                self._slot_freed.set()
 
-    # --- answers
+    # --- replies
 
-    def _answer(self, unique: int, body: bytes) -> None:
+    def _reply(self, unique: int, body: bytes) -> None:
         if len(body) <= JOINED_BYTES_MAX:
             self._write(message.answer(unique, body))
         else:
             self._write(message.head(unique, len(body)), body)
 
-    def _refuse(self, opcode: int, unique: int, error: Exception) -> None:
+    def _reply_error(self, opcode: int, unique: int, error: Exception) -> None:
         if isinstance(error, CfsError):
             number = errno_of(error)
             if number == errno.ENOENT and opcode in _LOOKED_UP:
@@ -259,14 +268,14 @@ class Session:
             else:
                 os.writev(self._device, parts)
         except OSError as error:
-            # the caller is gone, or the mount: the read loop hears of that
-            if error.errno not in _READING_ENDS and error.errno not in _READING_GOES_ON:
+            # the caller or the mount is gone; the read loop detects the latter
+            if error.errno not in _DISCONNECTED and error.errno not in _READ_AGAIN:
                 _LOG.warning("fuse_answer_refused", error=str(error), size=sum(map(len, parts)))
 
-    # --- the connection's own requests
+    # --- connection-level requests
 
     def _init(self, request: Request) -> Answer:
-        """Answer INIT here: where the answer is not taken, there is no connection."""
+        """Handle FUSE INIT, writing the reply directly so that a rejection is fatal."""
         body, agreed = negotiate(request.fields, request.data, self._wanted)
         self._agreed(agreed)
         os.write(self._device, message.answer(request.unique, body))
@@ -280,11 +289,11 @@ class Session:
             if interrupted.opcode == Opcode.SETLKW:
                 scope.cancel()
             else:
-                self._nursery.start_soon(self._give_up, interrupted)
+                self._nursery.start_soon(self._cancel_if_killed, interrupted)
         return None
 
-    async def _give_up(self, request: Request) -> None:
-        """End a request once its caller is being killed; the kernel tells of signals only once."""
+    async def _cancel_if_killed(self, request: Request) -> None:
+        """Cancel a request once its caller is being killed; the kernel signals only once."""
         while True:
             await trio.sleep(INTERRUPT_S)
             waiting = self._waiting.get(request.unique)

@@ -1,7 +1,8 @@
-"""Tells callers that are being killed from callers that only got a signal.
+"""Distinguishes callers that are being killed from callers that got a non-fatal signal.
 
-The kernel says INTERRUPT for any signal. On a local file system operations go on then: programs
-with timers or children do not expect EINTR from them. Only who is being killed must not be kept.
+The kernel sends INTERRUPT for any signal. A local file system continues the operation, so programs
+with timers or child processes do not expect EINTR. Only a process that is being killed must be
+released.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ _PENDING = ("SigPnd:", "ShdPnd:")
 
 
 def is_killed(task: int) -> bool:
-    """Tell whether a thread is being killed, or is gone, or cannot be seen from here (0).
+    """Return whether a thread is being killed, has exited, or is invisible (id 0).
 
     Any fatal signal becomes a pending SIGKILL of each thread (`complete_signal` in the kernel).
     """

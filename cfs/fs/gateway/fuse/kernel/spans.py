@@ -1,7 +1,7 @@
-"""Handlers of locks, holes, seeks and copies: as far as `Files` has them, else ENOSYS.
+"""FUSE handlers for locks, fallocate, lseek and copy_file_range.
 
-The kernel asks for what is answered ENOSYS once, and then does without: locks are its own then,
-`fallocate` is refused, a seek sees no holes, a copy is read and written.
+An operation that `Files` lacks fails with ENOSYS. The kernel then stops sending it and falls back:
+locks become local, `fallocate` is refused, seeks see no holes, and copies use reads and writes.
 """
 
 from __future__ import annotations
@@ -20,41 +20,43 @@ from cfs.fs.gateway.fuse.kernel.replies import DONE, Answer, Handlers, Replies, 
 
 F_UNLCK = 2
 COPY_BYTES_MAX = 1 << 31
-"""A COPY_FILE_RANGE before 7.45 answers in 32 bits."""
+"""Maximum bytes per COPY_FILE_RANGE, whose reply has a 32-bit count before FUSE 7.45."""
 
 
 class Spans(Handlers):
-    """Handlers of byte ranges."""
+    """FUSE handlers for operations on byte ranges."""
 
     def __init__(self, replies: Replies, contents: Contents) -> None:
         super().__init__(replies)
         self._contents = contents
 
-    def _offered(self, name: str) -> Any:
-        """Give a method of `Files` that not every one has. Raises ENOSYS."""
+    def _optional_method(self, name: str) -> Any:
+        """Return an optional method of `Files`. Raises ENOSYS if it is missing."""
         method = getattr(self.files, name, None)
         if method is None:
             raise FsError(errno.ENOSYS)
         return method
 
     def getlk(self, request: Request) -> Answer:
-        """GETLK: who is in the way of a lock."""
+        """Handle the FUSE GETLK request: find a conflicting lock."""
         _, owner, start, end, kind, pid, _, _ = request.fields
-        return self._getlk(self._offered("getlk")(request.node, owner, start, end, kind, pid))
+        return self._getlk(
+            self._optional_method("getlk")(request.node, owner, start, end, kind, pid)
+        )
 
     @staticmethod
-    async def _getlk(asking: Awaitable[Any]) -> bytes:
-        found = await asking
-        if found is None:
+    async def _getlk(query: Awaitable[Any]) -> bytes:
+        conflict = await query
+        if conflict is None:
             return message.LOCK_OUT.pack(0, 0, F_UNLCK, 0)
-        start, end, kind, pid = found
+        start, end, kind, pid = conflict
         return message.LOCK_OUT.pack(start, end, kind, pid)
 
     def setlk(self, request: Request) -> Answer:
-        """SETLK, SETLKW: take, change or give up a lock; the second waits for it."""
+        """Handle FUSE SETLK and the blocking SETLKW: acquire, change or release a lock."""
         fh, owner, start, end, kind, pid, flags, _ = request.fields
         wait, flock = request.opcode == Opcode.SETLKW, bool(flags & LOCK_FLOCK)
-        setlk = self._offered("setlk")
+        setlk = self._optional_method("setlk")
         if not self._contents.releasing.get(request.node) and self.files.try_setlk(
             request.node, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh
         ):
@@ -63,29 +65,29 @@ class Spans(Handlers):
         return self._setlk(request.node, setting)
 
     async def _setlk(self, ino: int, setting: Awaitable[None]) -> bytes:
-        # a lock may be had as soon as close(2) of its holder returns
+        # a lock must be available as soon as its holder's close(2) returns
         await self._contents.released(ino)
         await setting
         return DONE
 
     def fallocate(self, request: Request) -> Answer:
-        """FALLOCATE."""
+        """Handle the FUSE FALLOCATE request."""
         fh, offset, length, mode, _ = request.fields
-        return done(self._offered("fallocate")(fh, mode, offset, length))
+        return done(self._optional_method("fallocate")(fh, mode, offset, length))
 
     def lseek(self, request: Request) -> Answer:
-        """LSEEK: SEEK_DATA and SEEK_HOLE."""
+        """Handle the FUSE LSEEK request: SEEK_DATA and SEEK_HOLE."""
         fh, offset, whence, _ = request.fields
-        return self._number(self._offered("lseek")(fh, offset, whence))
+        return self._number(self._optional_method("lseek")(fh, offset, whence))
 
     @staticmethod
-    async def _number(asking: Awaitable[int]) -> bytes:
-        return message.WORD_OUT.pack(await asking)
+    async def _number(query: Awaitable[int]) -> bytes:
+        return message.WORD_OUT.pack(await query)
 
     def copy_file_range(self, request: Request) -> Answer:
-        """COPY_FILE_RANGE, COPY_FILE_RANGE_64."""
+        """Handle the FUSE COPY_FILE_RANGE and COPY_FILE_RANGE_64 requests."""
         fh_in, offset_in, _, fh_out, offset_out, length, flags = request.fields
-        copy = self._offered("copy_file_range")
+        copy = self._optional_method("copy_file_range")
         if request.opcode == Opcode.COPY_FILE_RANGE_64:
             copying = copy(fh_in, offset_in, fh_out, offset_out, length, flags)
             return self._copied(copying, fh_out, message.WORD_OUT.pack)
@@ -103,6 +105,6 @@ class Spans(Handlers):
 
     @staticmethod
     def unsupported(request: Request) -> Answer:
-        """ACCESS (the kernel checks), BMAP, POLL: the kernel has its own ways."""
+        """Fail ACCESS, BMAP and POLL with ENOSYS, so that the kernel uses its defaults."""
         del request
         raise FsError(errno.ENOSYS)

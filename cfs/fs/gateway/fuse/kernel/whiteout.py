@@ -1,9 +1,9 @@
-"""RENAME_WHITEOUT: a name moves, and a device 0, 0 stays, which an overlay takes for "absent".
+"""RENAME_WHITEOUT: a rename that leaves a 0:0 device, which overlayfs treats as deleted.
 
-The whiteout is made first and then exchanged with what moves, so that neither name is ever absent.
-What was under the new name stands under the old one for a moment. Nobody on this mount sees that:
-the kernel holds both directories until it is answered. A client that dies in between may leave it
-so, or the whiteout under its first name.
+The whiteout is created first and then exchanged with the source, so neither name is ever absent. A
+replaced target briefly appears under the old name. This mount cannot observe that, because the
+kernel locks both directories until the reply. A client crash in between may leave that state, or
+leave the whiteout under its initial name.
 """
 
 from __future__ import annotations
@@ -18,19 +18,20 @@ from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.gateway.fuse.callers import Maker
 
 WHITEOUT = 4
-"""The flag of renameat2."""
+"""The RENAME_WHITEOUT flag of renameat2(2)."""
 _KIND = stat.S_IFCHR
 
 Move = tuple[int, bytes, int, bytes]
-"""Directory and name, and where they go."""
+"""A rename: source directory and name, then target directory and name."""
 
 
 async def move(
-    files: Files, move: Move, flags: int, *, aside: bytes, caller: Caller | None, maker: Maker
+    files: Files, move: Move, flags: int, *, temporary: bytes, caller: Caller | None, maker: Maker
 ) -> None:
-    """Move a name and leave a whiteout. `aside`: a free name for it, where the new one is taken.
+    """Rename a directory entry and leave a whiteout in its place.
 
-    Raises EEXIST with RENAME_NOREPLACE, ENOTEMPTY, and as `Files.rename`.
+    `temporary` is an unused name for the whiteout, needed if the target exists. Raises EEXIST with
+    RENAME_NOREPLACE, ENOTEMPTY, and the errors of `Files.rename`.
     """
     parent, name, new_parent, new_name = move
     try:
@@ -44,18 +45,18 @@ async def move(
     replaced = await files.lookup(new_parent, new_name)
     if stat.S_ISDIR(replaced.mode) and replaced.size:
         raise FsError(errno.ENOTEMPTY)
-    await files.mknod(parent, aside, _KIND, 0, **maker)
-    await _exchange(files, move, (parent, aside), caller)
+    await files.mknod(parent, temporary, _KIND, 0, **maker)
+    await _exchange(files, move, (parent, temporary), caller)
     if stat.S_ISDIR(replaced.mode):
         await files.rmdir(parent, name, caller=caller)
-    await files.rename(parent, aside, parent, name, caller=caller)
+    await files.rename(parent, temporary, parent, name, caller=caller)
 
 
 async def _exchange(
-    files: Files, move: Move, made: tuple[int, bytes], caller: Caller | None
+    files: Files, move: Move, whiteout: tuple[int, bytes], caller: Caller | None
 ) -> None:
     try:
         await files.rename(*move, RENAME_EXCHANGE, caller=caller)
     except CfsError:
-        await files.unlink(*made)
+        await files.unlink(*whiteout)
         raise

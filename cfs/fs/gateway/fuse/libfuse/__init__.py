@@ -1,8 +1,8 @@
-"""The other FUSE binding, through pyfuse3 (`cfs mount --binding pyfuse3`): what tests compare with.
+"""The alternative FUSE binding (`cfs mount --binding pyfuse3`), a reference for tests.
 
-mount      options, start, end
-handlers   its request handlers
-read_only  the same where nothing may change
-orders     what cfs commands ask of it
-listing    what its open directories have fetched
+mount      mounting and shutdown
+handlers   the request handlers
+read_only  the handlers of a read-only mount
+orders     control requests from `cfs` commands
+listing    buffered entries of open directories
 """

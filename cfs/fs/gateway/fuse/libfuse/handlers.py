@@ -1,14 +1,16 @@
-"""The handlers of a pyfuse3 mount: thin translators between the kernel's requests and `Files`.
+"""The handlers of a pyfuse3 mount, which translate FUSE requests to `Files` calls.
 
-What the kernel may cache: attributes for as long as the lease is sure to last, and until it is
-recalled; pages likewise; names not at all (`Files` answers lookups from its leased cache). Its
-write-back cache stays off: sizes, times and the order of writes and renames are ours. Permissions
-are checked by the kernel (`default_permissions`), and again where `permissions` says so.
+The kernel caches attributes and pages for the guaranteed remainder of the lease, or until a recall.
+It never caches directory entries; `Files` serves lookups from its leased cache. The write-back
+cache stays off, so that the daemon controls sizes, timestamps and the order of writes and renames.
+The kernel checks permissions (`default_permissions`), and `permissions` decides which are checked
+again.
 
-pyfuse3 cannot have the kernel leave the umask to us: it goes before an inherited access list is
-looked at. With libfuse the kernel takes set-id bits away, but for O_TRUNC, where it is done here.
-Files opened to append bypass the page cache: the kernel places an append where *it* last saw the
-end, which another client may have moved; `Files` places it at the true end.
+pyfuse3 cannot stop the kernel from applying the umask, so the umask applies even under a default
+ACL. With libfuse the kernel clears set-id bits, except for O_TRUNC, which is handled here.
+
+Files opened with O_APPEND bypass the page cache. The kernel would append at the last size it saw,
+which another client may have changed, whereas `Files` appends at the true end.
 """
 
 # ruff: noqa: ARG002  pyfuse3 names the arguments of its handlers
@@ -47,13 +49,13 @@ BLOCK = 4096
 REQUEST_BYTES = 1 << 20
 NAME_BYTES_MAX = 255
 COOKIE_START, COOKIE_SELF, COOKIE_PARENT = 0, 1, 2
-"""Where a listing begins; after `.`; after `..`. Real entries have greater ones."""
+"""Readdir cookies for the start, after `.` and after `..`. Real entries have larger ones."""
 
 
 def answering(
     method: Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]],
 ) -> Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]]:
-    """Let nothing but FUSEError out of a handler: anything else would end the mount."""
+    """Convert a handler's exceptions to FUSEError; any other would end the mount."""
 
     @functools.wraps(method)
     async def handler(self: _G, *args: _P.args, **kwargs: _P.kwargs) -> _R:
@@ -74,7 +76,7 @@ def answering(
 
 
 class Gate(pyfuse3.Operations):
-    """The request handlers."""
+    """The FUSE request handlers of a pyfuse3 mount."""
 
     enable_acl = True
 
@@ -90,10 +92,10 @@ class Gate(pyfuse3.Operations):
         self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
         self._listings: dict[int, Listing] = {}
 
-    # --- where
+    # --- node ids
 
-    def _inner(self, node: int) -> int:
-        """Give the inode of a kernel's node; below a sub-directory only of those given by name."""
+    def _inode_of(self, node: int) -> int:
+        """Map a FUSE node id to an inode. Subdirectory mounts accept only looked-up nodes."""
         if self.root == pyfuse3.ROOT_INODE:
             return node
         if node == pyfuse3.ROOT_INODE:
@@ -124,14 +126,14 @@ class Gate(pyfuse3.Operations):
         entry.st_ctime_ns = attr.ctime_ns
         return entry
 
-    async def _told(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
-        """Give attributes to the kernel, once it may hear of the size."""
+    async def _report(self, attr: Attr, *, set_here: bool = False) -> pyfuse3.EntryAttributes:
+        """Return attributes for the kernel, once stale zero padding is invalidated."""
         await self.invalidator.grown(attr.ino, attr.size)
         self.inodes.shown(attr, set_here=set_here)
         return self._attributes(attr)
 
     async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
-        """Give an entry to the kernel, counted."""
+        """Return a directory entry for the kernel and increment its lookup count."""
         await self.invalidator.grown(attr.ino, attr.size)
         self.inodes.looked_up(attr.ino)
         self.inodes.shown(attr)
@@ -139,7 +141,7 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
-        parent = self._inner(parent_inode)
+        parent = self._inode_of(parent_inode)
         return await self._entry(await self.files.lookup(parent, name, caller=self._caller(ctx)))
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
@@ -147,20 +149,20 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def getattr(self, inode: int, ctx: Any) -> pyfuse3.EntryAttributes:
-        inode = self._inner(inode)
+        inode = self._inode_of(inode)
         if self.invalidator.pending(inode):
             await self.invalidator.settled(inode)
-        return await self._told(await self.files.getattr(inode))
+        return await self._report(await self.files.getattr(inode))
 
     @answering
     async def setattr(
         self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any
     ) -> pyfuse3.EntryAttributes:
-        inode = self._inner(inode)
+        inode = self._inode_of(inode)
         mode = stat.S_IMODE(attr.st_mode) if fields.update_mode else None
         uid = attr.st_uid if fields.update_uid else None
         gid = attr.st_gid if fields.update_gid else None
-        drop_ids = mode is not None and await self._drops(inode, mode)
+        drop_ids = mode is not None and await self._clears_set_id(inode, mode)
 
         async def change(caller: Caller | None) -> Attr:
             return await self.files.setattr(
@@ -171,28 +173,29 @@ class Gate(pyfuse3.Operations):
                 size=attr.st_size if fields.update_size else None,
                 atime_ns=attr.st_atime_ns if fields.update_atime else None,
                 mtime_ns=attr.st_mtime_ns if fields.update_mtime else None,
-                now=self._of_now(attr, fields),
+                now=self._sets_current_time(attr, fields),
                 drop_ids=drop_ids,
                 caller=caller,
             )
 
         if fields.update_size:
-            opened = fh is not None and self.files.handle(fh).writes  # and so decided then
+            # permission was checked at open
+            opened = fh is not None and self.files.handle(fh).writes
             changed = await change(None if opened else self._caller(ctx))
             self.inodes.cut(inode, attr.st_size)
         else:
             changed = await self.permissions.as_owner(
                 ctx, inode, change, mode=mode, uid=uid, gid=gid
             )
-        return await self._told(changed, set_here=True)
+        return await self._report(changed, set_here=True)
 
-    async def _drops(self, ino: int, mode: int) -> bool:
-        """Tell whether a mode is the present one without set-id bits: a write took them away."""
+    async def _clears_set_id(self, ino: int, mode: int) -> bool:
+        """Return whether a mode change only clears set-id bits, as the kernel does on write."""
         before = (await self.files.getattr(ino)).mode
         return mode == stat.S_IMODE(access.without_ids(before)) != stat.S_IMODE(before)
 
-    def _of_now(self, attr: Any, fields: Any) -> bool:
-        """Tell whether both times are set to the present one, which pyfuse3 does not say."""
+    def _sets_current_time(self, attr: Any, fields: Any) -> bool:
+        """Infer whether both timestamps are set to the current time; pyfuse3 hides that flag."""
         if not (fields.update_atime and fields.update_mtime):
             return bool(fields.update_size)
         now = self.files.client.clock.time_ns()
@@ -200,9 +203,9 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def readlink(self, inode: int, ctx: Any) -> bytes:
-        return await self.files.readlink(self._inner(inode))
+        return await self.files.readlink(self._inode_of(inode))
 
-    # --- names
+    # --- namespace changes
 
     @answering
     async def mknod(
@@ -210,7 +213,7 @@ class Gate(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
             await self.files.mknod(
-                self._inner(parent_inode),
+                self._inode_of(parent_inode),
                 name,
                 mode,
                 rdev,
@@ -225,7 +228,7 @@ class Gate(pyfuse3.Operations):
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
             await self.files.mkdir(
-                self._inner(parent_inode), name, mode, umask=ctx.umask, **self._maker(ctx)
+                self._inode_of(parent_inode), name, mode, umask=ctx.umask, **self._maker(ctx)
             )
         )
 
@@ -234,38 +237,43 @@ class Gate(pyfuse3.Operations):
         self, parent_inode: int, name: bytes, target: bytes, ctx: Any
     ) -> pyfuse3.EntryAttributes:
         return await self._entry(
-            await self.files.symlink(self._inner(parent_inode), name, target, **self._maker(ctx))
+            await self.files.symlink(self._inode_of(parent_inode), name, target, **self._maker(ctx))
         )
 
     @answering
     async def link(
         self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any
     ) -> pyfuse3.EntryAttributes:
-        parent = self._inner(new_parent_inode)
+        parent = self._inode_of(new_parent_inode)
         return await self._entry(
-            await self.files.link(self._inner(inode), parent, new_name, caller=self._caller(ctx))
+            await self.files.link(self._inode_of(inode), parent, new_name, caller=self._caller(ctx))
         )
 
     @answering
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        place = self._inner(parent_inode), name
-        await self.files.unlink(*place, caller=await self.permissions.remover(ctx, place))
+        entry = self._inode_of(parent_inode), name
+        await self.files.unlink(*entry, caller=await self.permissions.remover(ctx, entry))
 
     @answering
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        place = self._inner(parent_inode), name
-        await self.files.rmdir(*place, caller=await self.permissions.remover(ctx, place))
+        entry = self._inode_of(parent_inode), name
+        await self.files.rmdir(*entry, caller=await self.permissions.remover(ctx, entry))
 
     @answering
     async def rename(
         self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes,
         flags: int, ctx: Any,
     ) -> None:  # fmt: skip
-        move = self._inner(parent_inode_old), name_old, self._inner(parent_inode_new), name_new
+        move = (
+            self._inode_of(parent_inode_old),
+            name_old,
+            self._inode_of(parent_inode_new),
+            name_new,
+        )
         caller = await self.permissions.remover(ctx, move[:2], move[2:])
         if flags & ~pyfuse3.RENAME_NOREPLACE == whiteout.WHITEOUT:
             await whiteout.move(
-                self.files, move, flags, aside=b".whiteout-%d" % ctx.pid,
+                self.files, move, flags, temporary=b".whiteout-%d" % ctx.pid,
                 caller=caller, maker=self._maker(ctx),
             )  # fmt: skip
             return
@@ -277,7 +285,7 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def opendir(self, inode: int, ctx: Any) -> int:
-        inode = self._inner(inode)
+        inode = self._inode_of(inode)
         fh = await self.files.opendir(inode, caller=self._caller(ctx))
         self._listings[fh] = Listing(inode)
         return fh
@@ -287,7 +295,7 @@ class Gate(pyfuse3.Operations):
         listing = self._listings[fh]
         cookie = start_id
         if cookie < COOKIE_PARENT:
-            if not await self._give_dots(listing.ino, cookie, token):
+            if not await self._add_dots(listing.ino, cookie, token):
                 return
             cookie = COOKIE_START
         elif cookie == COOKIE_PARENT:
@@ -303,7 +311,7 @@ class Gate(pyfuse3.Operations):
                 listed = listing.entries[listing.index]
                 attr = self.files.fresh(listed)
                 if attr is not None:
-                    entry = await self._told(attr)
+                    entry = await self._report(attr)
                     if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
                         return
                     self.inodes.looked_up(attr.ino)
@@ -311,16 +319,16 @@ class Gate(pyfuse3.Operations):
                 listing.index += 1
             inside = False
 
-    async def _give_dots(self, ino: int, cookie: int, token: Any) -> bool:
-        """Give `.` and `..`, which no directory stores; False when the kernel has no more room."""
-        here = await self.files.getattr(ino)
+    async def _add_dots(self, ino: int, cookie: int, token: Any) -> bool:
+        """Add `.` and `..` to a readdir reply; return False if it is full."""
+        directory = await self.files.getattr(ino)
         if cookie == COOKIE_START and not pyfuse3.readdir_reply(
-            token, b".", self._attributes(here), COOKIE_SELF
+            token, b".", self._attributes(directory), COOKIE_SELF
         ):
             return False
-        # the parent is found by number only: it may lie outside what this listing may touch
-        parent = ino if ino == self.root else here.parent
-        above = msgspec.structs.replace(here, ino=parent or ino)
+        # report only the parent's inode number: the parent may be inaccessible to this listing
+        parent = ino if ino == self.root else directory.parent
+        above = msgspec.structs.replace(directory, ino=parent or ino)
         return bool(pyfuse3.readdir_reply(token, b"..", self._attributes(above), COOKIE_PARENT))
 
     @answering
@@ -344,7 +352,7 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
-        inode, caller = self._inner(inode), self._caller(ctx)
+        inode, caller = self._inode_of(inode), self._caller(ctx)
         truncates = bool(flags & os.O_TRUNC)
         drop_ids = truncates and not self.permissions.has_capability(ctx, Capability.FSETID)
         fh = await self.files.open(inode, flags, caller=caller, drop_ids=drop_ids)
@@ -355,7 +363,7 @@ class Gate(pyfuse3.Operations):
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
         fh, attr = await self.permissions.create_file(
-            ctx, (self._inner(parent_inode), name), mode, flags, ctx.umask
+            ctx, (self._inode_of(parent_inode), name), mode, flags, ctx.umask
         )
         return self._info(fh, attr.ino, flags), await self._entry(attr)
 
@@ -378,7 +386,7 @@ class Gate(pyfuse3.Operations):
             written = await self.files.write(fh, off, buf)
         finally:
             self.invalidator.write_ends(ino)
-        if handle.flags & (os.O_APPEND | os.O_DIRECT):  # past the kernel's pages
+        if handle.flags & (os.O_APPEND | os.O_DIRECT):  # bypasses the page cache
             await self.invalidator.grown(ino, handle.file.size)
         else:
             self.inodes.filled(ino, off + written)
@@ -396,11 +404,11 @@ class Gate(pyfuse3.Operations):
     async def release(self, fh: int) -> None:
         await self.files.release(fh)
 
-    # --- the rest
+    # --- statfs and extended attributes
 
     @answering
     async def statfs(self, ctx: Any) -> pyfuse3.StatvfsData:
-        totals = await self.files.statfs(self._inner(pyfuse3.ROOT_INODE))
+        totals = await self.files.statfs(self._inode_of(pyfuse3.ROOT_INODE))
         data = pyfuse3.StatvfsData()
         data.f_bsize = data.f_frsize = BLOCK
         data.f_blocks = totals.capacity // BLOCK
@@ -413,16 +421,18 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
-        return await self.files.getxattr(self._inner(inode), name, caller=self._caller(ctx))
+        return await self.files.getxattr(self._inode_of(inode), name, caller=self._caller(ctx))
 
     @answering
     async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:
-        return sorted(self.permissions.visible(ctx, await self.files.listxattr(self._inner(inode))))
+        return sorted(
+            self.permissions.visible(ctx, await self.files.listxattr(self._inode_of(inode)))
+        )
 
     @answering
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         access.check_namespace(name)
-        ino = self._inner(inode)
+        ino = self._inode_of(inode)
         await self.permissions.change_xattr(
             ctx, ino, name, lambda caller: self.files.setxattr(ino, name, value, caller=caller),
             drops_group_id=None,
@@ -430,7 +440,7 @@ class Gate(pyfuse3.Operations):
 
     @answering
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
-        ino = self._inner(inode)
+        ino = self._inode_of(inode)
         await self.permissions.change_xattr(
             ctx, ino, name, lambda caller: self.files.removexattr(ino, name, caller=caller)
         )

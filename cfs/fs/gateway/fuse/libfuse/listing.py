@@ -1,4 +1,4 @@
-"""What an open directory of a pyfuse3 mount has fetched and not given yet."""
+"""Buffers the fetched entries of an open directory on a pyfuse3 mount."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from cfs.fs.client.listing import Listed
 
 
 class Listing:
-    """Pages of entries, and how far they were given."""
+    """A page of directory entries and the position of the next one to return."""
 
     __slots__ = ("entries", "index", "ino")
 
@@ -16,7 +16,7 @@ class Listing:
         self.index = 0
 
     def seek(self, cookie: int) -> bool:
-        """Stand after `cookie` if that is inside what is here."""
+        """Seek past `cookie`; return whether buffered directory entries follow it."""
         if not cookie:
             return False
         if self.index and self.entries[self.index - 1].cookie == cookie:

@@ -1,8 +1,8 @@
-"""The mount, by pyfuse3: options, start, end. The handlers are in `fuse_handlers`.
+"""Serves `Files` at a mount point with the pyfuse3 binding, from mount to shutdown.
 
-pyfuse3 keeps one session a process, so a process has one mount, and one `Files` of its own: the
-kernel caches what this `Files` holds leases for, and is not told of changes made through the same
-`Files` by others.
+pyfuse3 supports one session per process, so a process has one mount, which needs its own `Files`.
+The kernel caches data under the leases of that `Files`, and is not notified of changes that other
+users of the same `Files` make.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ __all__ = ["MountOptions", "serve_mount"]
 _LOG = structlog.get_logger()
 
 IDLE_TASKS = 2
-"""Workers that wait for requests when there are none."""
+"""Number of pyfuse3 worker tasks kept while the mount is idle."""
 TASKS_MAX = 256
-"""Requests in progress: one that waits for a recall must not keep others out."""
+"""Maximum concurrent FUSE requests; one that waits for a recall must not block others."""
 
 
 async def serve_mount(
@@ -46,32 +46,34 @@ async def serve_mount(
 ) -> None:
     """Mount `files` and serve until unmounted, SIGTERM, SIGINT or cancelled.
 
-    Returns unmounted, with everything committed. Raises OSError or RuntimeError when the mount is
-    refused, and what could not be committed. `files` is closed on return: its nursery may end.
+    All changes are committed on return, and the mount is removed unless a signal stopped it. Raises
+    OSError or RuntimeError if mounting fails, and any error from the final commit. `files` is
+    closed on return, so its nursery may exit.
     """
     await clear_dead_mount(mountpoint)
     handlers = ReadOnlyGate if options.read_only else OrderlyGate
-    gate = handlers(files, root=options.root, squash=options.root_squash)
-    pyfuse3.init(gate, mountpoint, options.words())
+    operations = handlers(files, root=options.root, squash=options.root_squash)
+    pyfuse3.init(operations, mountpoint, options.words())
     device = device_of(mountpoint)
     signalled = trio.Event()
     try:
         async with trio.open_nursery() as nursery:
-            gate.invalidator.start(nursery)
-            files.attach(gate.invalidator)
+            operations.invalidator.start(nursery)
+            files.attach(operations.invalidator)
             if options.signals:
                 await nursery.start(_end_on_signal, signalled)
             nursery.start_soon(raise_readahead, mountpoint, device)
             task_status.started()
             await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=TASKS_MAX)
             files.attach(NoKernel())
-            await gate.invalidator.stop(functools.partial(abort, device))
+            await operations.invalidator.stop(functools.partial(abort, device))
             nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
             files.attach(NoKernel())
-            await gate.invalidator.stop(functools.partial(abort, device))
-            # after a signal the dead mount stays: what programs write next must not land below it
+            await operations.invalidator.stop(functools.partial(abort, device))
+            # after a signal the dead mount stays, so that programs cannot write to the directory
+            # below
             pyfuse3.close(unmount=not signalled.is_set())
             await files.close(patience_s=math.inf)
 

@@ -1,6 +1,6 @@
-"""The handlers of a read-only pyfuse3 mount: EROFS to every change, whatever the kernel lets pass.
+"""The handlers of a read-only pyfuse3 mount, which fail every change with EROFS.
 
-The kernel refuses changes first; a remount may lift that, and it does not lift this.
+The kernel normally refuses changes first, but a remount can lift the kernel's restriction.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ async def _refuse(_gate: Gate, *_arguments: Any) -> None:
 
 
 class ReadOnlyGate(Gate):
-    """The request handlers that change nothing."""
+    """The pyfuse3 request handlers of a read-only mount."""
 
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
-        """Open a file to read it."""
+        """Open a file for reading; any other mode fails with EROFS."""
         if flags & os.O_ACCMODE != os.O_RDONLY or flags & os.O_TRUNC:
             raise pyfuse3.FUSEError(errno.EROFS)
         return await super().open(inode, flags, ctx)

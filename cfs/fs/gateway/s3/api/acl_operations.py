@@ -23,7 +23,7 @@ _TYPE = ' xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" xsi:type="{}"'
 
 
 class AccessLists:
-    """Carries them out."""
+    """Handlers for the S3 operations on bucket and object ACLs."""
 
     def __init__(self, buckets: BucketOperations, objects: ObjectOperations) -> None:
         self._buckets = buckets
@@ -31,17 +31,17 @@ class AccessLists:
         self._files = objects.files
 
     async def get(self, ask: Ask) -> Response:
-        """`GetBucketAcl`, `GetObjectAcl`."""
+        """Handle the S3 `GetBucketAcl` or `GetObjectAcl` request."""
         bucket, attr = await self._open(ask, writes=False)
-        found = await grants.effective(self._files, attr) if bucket.has_acls else PRIVATE
-        ordered = sorted(found, key=lambda grant: grant.grantee not in GROUPS)
+        effective = await grants.effective(self._files, attr) if bucket.has_acls else PRIVATE
+        ordered = sorted(effective, key=lambda grant: grant.grantee not in GROUPS)
         listed = [("Grant", _element(ask, grant, attr.uid)) for grant in ordered]
         return xml(
             "AccessControlPolicy", [("Owner", ask.person(attr.uid)), ("AccessControlList", listed)]
         )
 
     async def put(self, ask: Ask) -> Response:
-        """`PutBucketAcl`, `PutObjectAcl`."""
+        """Handle the S3 `PutBucketAcl` or `PutObjectAcl` request."""
         body = await self._buckets.body(ask)
         if bool(body) == canned.asks_for_acl(ask.headers):
             raise S3Error("InvalidRequest", "send the ACL either in headers or as a document")
@@ -80,7 +80,7 @@ def _wanted(ask: Ask, document: Tree | None, attr: Attr, bucket: Admitted) -> Gr
 
 
 def _shares(ask: Ask, document: Tree | None, attr: Attr) -> bool:
-    """Tell whether a document names another grantee than the owner."""
+    """Return whether an ACL document has a grantee other than the owner."""
     return document is not None and any(
         uid_of(grantee.get("ID", ""), ask.access) != attr.uid
         for listed in document.all("AccessControlList")

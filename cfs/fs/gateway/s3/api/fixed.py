@@ -1,6 +1,6 @@
-"""Questions that every bucket answers alike.
+"""Bucket configuration queries whose response is the same for every bucket.
 
-Tools ask them before they do anything else. To change one of these is `NotImplemented`.
+Many tools send them before anything else. Changing these settings fails with `NotImplemented`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _DOCUMENTS: dict[str, tuple[str, Content]] = {
     "notification": ("NotificationConfiguration", ""),
     "requestPayment": ("RequestPaymentConfiguration", [("Payer", "BucketOwner")]),
 }
-_NOT_THERE = {
+_NOT_CONFIGURED = {
     "replication": "ReplicationConfigurationNotFoundError",
     "website": "NoSuchWebsiteConfiguration",
 }
@@ -34,19 +34,21 @@ WORDS = {
     "requestPayment": ("GetBucketRequestPayment", ""),
     "website": ("GetBucketWebsite", ""),
 }
-"""By the word of the query: the operation, and its action in policies if that differs."""
+"""By S3 subresource: the operation name, and its policy action if that differs."""
 
 
 class FixedAnswers:
-    """Gives them, to whoever may open the bucket."""
+    """Handler for the bucket queries that have constant responses."""
 
     def __init__(self, buckets: BucketOperations) -> None:
         self._buckets = buckets
 
     async def get(self, ask: Ask) -> Response:
-        """Answer by the word of the query."""
+        """Authorize the request and return the constant response for its subresource."""
         await self._buckets.open(ask)
-        word = next(word for word in WORDS if word in ask.query)
-        if word in _NOT_THERE:
-            raise S3Error(_NOT_THERE[word], f"the bucket has no {word}")
-        return xml(*_DOCUMENTS[word])
+        subresource = next(subresource for subresource in WORDS if subresource in ask.query)
+        if subresource in _NOT_CONFIGURED:
+            raise S3Error(
+                _NOT_CONFIGURED[subresource], f"the bucket has no {subresource} configuration"
+            )
+        return xml(*_DOCUMENTS[subresource])

@@ -1,4 +1,4 @@
-"""`PostObject`: an upload by an HTML form, as pages and `generate_presigned_post` make them."""
+"""`PostObject`: uploads from HTML forms and presigned POST requests."""
 
 from __future__ import annotations
 
@@ -20,30 +20,32 @@ from cfs.fs.gateway.s3.protocol.tagging import read_tags
 from cfs.net.http.message import Response
 
 Check = Callable[[KeyOf, float], Signed | None]
-"""Says who signed, by the access keys and the time."""
+"""Callback that verifies a signature, given an access key lookup and the current time."""
 
 
 class FormOperations:
-    """Carries it out."""
+    """Handler for S3 uploads from HTML forms."""
 
     def __init__(
         self, buckets: BucketOperations, writer: Writer, objects: ObjectOperations,
-        judge: Callable[[Check], Awaitable[Signed | None]],
+        authenticate: Callable[[Check], Awaitable[Signed | None]],
     ) -> None:  # fmt: skip
-        """`judge` has a signature checked against the keys that there are."""
+        """Create the handler. `authenticate` checks a signature against the current keys."""
         self._buckets = buckets
         self._writer = writer
         self._objects = objects
-        self._judge = judge
+        self._authenticate = authenticate
 
     async def post(self, ask: Ask) -> Response:
-        """`PostObject`."""
+        """Handle the S3 `PostObject` request."""
         form = await read_form(ask.request)
         fields = form.fields
-        signed = await self._judge(lambda keys, now_s: verify_form(form, ask.bucket, keys, now_s))
+        signed = await self._authenticate(
+            lambda keys, now_s: verify_form(form, ask.bucket, keys, now_s)
+        )
         key = key_of(form.key)
         if not key:
-            raise S3Error("InvalidArgument", "the form names no key")
+            raise S3Error("InvalidArgument", "the form has no key field")
         headers = fields | ({"x-amz-acl": fields["acl"]} if "acl" in fields else {})
         headers.pop("x-amz-decoded-content-length", None)  # a form's file is never in chunks
         request = checked(ask.operation, replace(ask.request, body=form.file, headers=headers), {})
@@ -54,34 +56,34 @@ class FormOperations:
         bucket = await self._buckets.open(ask, writes=True)
         goal = await self._objects.goal(ask, bucket, notes)
         stored = await self._writer.put(goal, Payload(request, None, md5=True), notes, {})
-        return _answer(ask, stored.notes.etag, version_header(stored.notes))
+        return _response(ask, stored.notes.etag, version_header(stored.notes))
 
 
-def _answer(ask: Ask, etag: str, more: dict[str, str]) -> Response:
-    """Answer as the form wishes."""
+def _response(ask: Ask, etag: str, more: dict[str, str]) -> Response:
+    """Build the redirect or status response that the upload form requests."""
     fields, path = ask.headers, f"/{ask.bucket}/{quote(ask.key)}"
     headers = {"etag": f'"{etag}"', "location": path, **more}
     target = fields.get("success_action_redirect") or fields.get("redirect", "")
-    if _is_address(target):
-        told = urlencode({"bucket": ask.bucket, "key": ask.key, "etag": f'"{etag}"'})
+    if _is_url(target):
+        query = urlencode({"bucket": ask.bucket, "key": ask.key, "etag": f'"{etag}"'})
         sign = "&" if urlsplit(target).query else "?"
-        location = "".join(f"{target}{sign}{told}".splitlines())
+        location = "".join(f"{target}{sign}{query}".splitlines())
         return Response(status=303, headers={**headers, "location": location})
     status = fields.get("success_action_status", "")
     if status == "201":
-        shown = ask.key.decode("utf-8", "replace")
-        answer = xml(
+        key_text = ask.key.decode("utf-8", "replace")
+        response = xml(
             "PostResponse",
-            [("Location", path), ("Bucket", ask.bucket), ("Key", shown), ("ETag", f'"{etag}"')],
+            [("Location", path), ("Bucket", ask.bucket), ("Key", key_text), ("ETag", f'"{etag}"')],
             201,
         )
-        answer.headers = {**answer.headers, **headers}
-        return answer
+        response.headers = {**response.headers, **headers}
+        return response
     return Response(status=200 if status == "200" else 204, headers=headers)
 
 
-def _is_address(target: str) -> bool:
-    """Tell whether a browser can be sent there; S3 passes over any other wish."""
+def _is_url(target: str) -> bool:
+    """Return whether a redirect target is an HTTP(S) URL; S3 ignores any other."""
     try:
         return urlsplit(target).scheme in {"http", "https"}
     except ValueError:

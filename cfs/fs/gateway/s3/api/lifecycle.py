@@ -1,6 +1,6 @@
-"""Lifecycle rules as S3 writes them, and what is kept of them (`settings.ExpiryRule`).
+"""Converts S3 lifecycle rules between XML and `settings.ExpiryRule`.
 
-A rule that says more than is carried out here is refused: half of it could remove too much.
+A rule with unsupported elements is refused, because applying only part of it could delete too much.
 """
 
 from __future__ import annotations
@@ -23,62 +23,65 @@ ID_CHARACTERS_MAX = 255
 
 
 def read_rules(tree: Tree) -> list[ExpiryRule]:
-    """Read the rules of a document. Raises S3Error."""
-    rules = [_rule(one) for one in tree.all("Rule")]
+    """Parse the rules of a lifecycle configuration. Raises S3Error."""
+    rules = [_rule(element) for element in tree.all("Rule")]
     if not 0 < len(rules) <= RULES_MAX:
-        raise S3Error("MalformedXML", f"give 1 to {RULES_MAX} rules")
+        raise S3Error("MalformedXML", f"a lifecycle configuration must have 1 to {RULES_MAX} rules")
     if len({rule.id for rule in rules}) < len(rules):
-        raise S3Error("InvalidArgument", "two rules have one ID")
+        raise S3Error("InvalidArgument", "rule IDs must be unique")
     return rules
 
 
 def _rule(tree: Tree) -> ExpiryRule:
     _check_filter(tree)
     if tree.get("Status").strip() not in {"Enabled", "Disabled"}:
-        raise S3Error("MalformedXML", "Status is Enabled or Disabled")
-    found: dict[str, Any] = {"id": tree.get("ID", ""), "prefix": tree.get("Prefix", "")}
-    found["enabled"] = tree.get("Status").strip() == "Enabled"
-    found["old_form"] = bool(tree.all("Prefix"))
-    for one in tree.all("Filter"):
-        inside = one.all("And")[0] if one.all("And") else one
-        found["prefix"] = inside.get("Prefix", found["prefix"])
-        found["tags"] = tags_in(inside, TAGS_MAX)
-        found["larger"] = _number(inside, "ObjectSizeGreaterThan")
-        found["not_empty"] = bool(inside.all("ObjectSizeGreaterThan")) and not found["larger"]
-        found["smaller"] = _number(inside, "ObjectSizeLessThan", least=1)
-    for one in tree.all("Expiration"):
-        found["days"] = _number(one, "Days", least=1)
-        found["date_ms"] = _date_ms(one.get("Date", "").strip())
-        found["markers"] = one.flag("ExpiredObjectDeleteMarker")
-    for one in tree.all("NoncurrentVersionExpiration"):
-        found["versions_days"] = _number(one, "NoncurrentDays", least=1)
-        found["versions_kept"] = _number(one, "NewerNoncurrentVersions", least=1)
-    for one in tree.all("AbortIncompleteMultipartUpload"):
-        found["uploads_days"] = _number(one, "DaysAfterInitiation", least=1)
-    rule = ExpiryRule(**found)
-    _check_sense(rule)
+        raise S3Error("MalformedXML", "Status must be Enabled or Disabled")
+    fields: dict[str, Any] = {"id": tree.get("ID", ""), "prefix": tree.get("Prefix", "")}
+    fields["enabled"] = tree.get("Status").strip() == "Enabled"
+    fields["old_form"] = bool(tree.all("Prefix"))
+    for element in tree.all("Filter"):
+        inside = element.all("And")[0] if element.all("And") else element
+        fields["prefix"] = inside.get("Prefix", fields["prefix"])
+        fields["tags"] = tags_in(inside, TAGS_MAX)
+        fields["larger"] = _number(inside, "ObjectSizeGreaterThan")
+        fields["not_empty"] = bool(inside.all("ObjectSizeGreaterThan")) and not fields["larger"]
+        fields["smaller"] = _number(inside, "ObjectSizeLessThan", least=1)
+    for element in tree.all("Expiration"):
+        fields["days"] = _number(element, "Days", least=1)
+        fields["date_ms"] = _date_ms(element.get("Date", "").strip())
+        fields["markers"] = element.flag("ExpiredObjectDeleteMarker")
+    for element in tree.all("NoncurrentVersionExpiration"):
+        fields["versions_days"] = _number(element, "NoncurrentDays", least=1)
+        fields["versions_kept"] = _number(element, "NewerNoncurrentVersions", least=1)
+    for element in tree.all("AbortIncompleteMultipartUpload"):
+        fields["uploads_days"] = _number(element, "DaysAfterInitiation", least=1)
+    rule = ExpiryRule(**fields)
+    _validate(rule)
     if not rule.id:
         digest = hashlib.sha256(msgspec.json.encode(rule)).hexdigest()
         rule = msgspec.structs.replace(rule, id=digest[:48])
     return rule
 
 
-def _check_sense(rule: ExpiryRule) -> None:
+def _validate(rule: ExpiryRule) -> None:
     if len(rule.id) > ID_CHARACTERS_MAX:
         raise S3Error("InvalidArgument", f"an ID has at most {ID_CHARACTERS_MAX} characters")
     if rule.versions_kept and not rule.versions_days:
-        raise S3Error("MalformedXML", "NewerNoncurrentVersions stands beside NoncurrentDays")
+        raise S3Error("MalformedXML", "NewerNoncurrentVersions requires NoncurrentDays")
     if not any((rule.days, rule.date_ms, rule.markers, rule.versions_days, rule.uploads_days)):
-        raise S3Error("MalformedXML", "a rule says what goes when")
+        raise S3Error("MalformedXML", "a rule must specify at least one action")
     if rule.uploads_days and (rule.tags or rule.larger or rule.not_empty or rule.smaller):
-        raise S3Error("InvalidRequest", "uploads that nobody ends have neither tags nor a size")
+        raise S3Error(
+            "InvalidRequest",
+            "AbortIncompleteMultipartUpload cannot be combined with a tag or size filter",
+        )
 
 
 def _check_filter(rule: Tree) -> None:
     """Refuse a rule that selects its objects in two ways. Raises MalformedXML."""
     if rule.all("Prefix") and rule.all("Filter"):
         raise S3Error("MalformedXML", "a rule has either a Prefix or a Filter, not both")
-    if any(len(one.all()) > 1 for one in rule.all("Filter")):
+    if any(len(element.all()) > 1 for element in rule.all("Filter")):
         raise S3Error("MalformedXML", "a Filter has one condition; put several inside <And>")
 
 
@@ -88,7 +91,9 @@ def _number(tree: Tree, name: str, least: int = 0) -> int:
     text = tree.get(name).strip()
     number = read_decimal(text)
     if number is None or number < least:
-        raise S3Error("InvalidArgument", f"{name} is a number from {least} on, not {text}")
+        raise S3Error(
+            "InvalidArgument", f"{name} must be an integer of at least {least}, not {text}"
+        )
     return number
 
 
@@ -96,19 +101,19 @@ def _date_ms(text: str) -> int:
     if not text:
         return 0
     try:
-        moment = datetime.fromisoformat(text)
+        date = datetime.fromisoformat(text)
     except ValueError:
-        raise S3Error("MalformedXML", f"{text} is no date") from None
-    moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-    at_ms = int(moment.timestamp() * 1000)
+        raise S3Error("MalformedXML", f"{text} is not a valid date") from None
+    date = date if date.tzinfo else date.replace(tzinfo=UTC)
+    at_ms = int(date.timestamp() * 1000)
     if at_ms % DAY_MS or not FIRST_S <= at_ms // 1000 <= LAST_S:
-        raise S3Error("InvalidArgument", "Date is midnight in UTC, in the years 1 to 9999")
+        raise S3Error("InvalidArgument", "Date must be midnight UTC, in the years 1 to 9999")
     return at_ms
 
 
 def rule_elements(rule: ExpiryRule) -> list[tuple[str, Content]]:
-    """Give a rule as it was sent."""
-    found: list[tuple[str, Content]] = [
+    """Return the XML elements of a lifecycle rule, in the form that the client sent."""
+    elements: list[tuple[str, Content]] = [
         ("ID", rule.id), ("Status", "Enabled" if rule.enabled else "Disabled"),
         ("Prefix", rule.prefix) if rule.old_form else ("Filter", _filter(rule)),
     ]  # fmt: skip
@@ -118,16 +123,16 @@ def rule_elements(rule: ExpiryRule) -> list[tuple[str, Content]]:
     if rule.markers:
         expiration.append(("ExpiredObjectDeleteMarker", True))
     if expiration:
-        found.append(("Expiration", expiration))
+        elements.append(("Expiration", expiration))
     if rule.versions_days:
         kept = [("NewerNoncurrentVersions", rule.versions_kept)] if rule.versions_kept else []
-        found.append(
+        elements.append(
             ("NoncurrentVersionExpiration", [("NoncurrentDays", rule.versions_days), *kept])
         )
     if rule.uploads_days:
-        said: list[tuple[str, Content]] = [("DaysAfterInitiation", rule.uploads_days)]
-        found.append(("AbortIncompleteMultipartUpload", said))
-    return found
+        abort: list[tuple[str, Content]] = [("DaysAfterInitiation", rule.uploads_days)]
+        elements.append(("AbortIncompleteMultipartUpload", abort))
+    return elements
 
 
 def _filter(rule: ExpiryRule) -> Content:

@@ -34,7 +34,7 @@ _PERIODS_MAX = {"Days": 36_500, "Years": 100}
 
 
 class LockOperations:
-    """Carries them out."""
+    """Handlers for the S3 Object Lock operations."""
 
     def __init__(self, buckets: BucketOperations, objects: ObjectOperations) -> None:
         self._buckets = buckets
@@ -44,7 +44,7 @@ class LockOperations:
     # --- the bucket
 
     async def get_configuration(self, ask: Ask) -> Response:
-        """`GetObjectLockConfiguration`."""
+        """Handle the S3 `GetObjectLockConfiguration` request."""
         lock = (await self._buckets.open(ask)).settings.lock
         if lock is None:
             raise S3Error("ObjectLockConfigurationNotFoundError", "the bucket has no Object Lock")
@@ -67,7 +67,7 @@ class LockOperations:
     # --- objects
 
     async def get_retention(self, ask: Ask) -> Response:
-        """`GetObjectRetention`."""
+        """Handle the S3 `GetObjectRetention` request."""
         _, attr = await self._find(ask, writes=False)
         retention = (attr.protection or UNPROTECTED).retention
         if retention is None:
@@ -98,16 +98,16 @@ class LockOperations:
         )
 
     async def get_hold(self, ask: Ask) -> Response:
-        """`GetObjectLegalHold`."""
+        """Handle the S3 `GetObjectLegalHold` request."""
         _, attr = await self._find(ask, writes=False)
         held = (attr.protection or UNPROTECTED).legal_hold
         return xml("LegalHold", [("Status", ON if held else OFF)])
 
     async def put_hold(self, ask: Ask) -> Response:
-        """`PutObjectLegalHold`."""
+        """Handle the S3 `PutObjectLegalHold` request."""
         status = parse(await self._buckets.body(ask), "LegalHold").get("Status").strip()
         if status not in {ON, OFF}:
-            raise S3Error("MalformedXML", f"Status is {ON} or {OFF}, not {status}")
+            raise S3Error("MalformedXML", f"Status must be {ON} or {OFF}, not {status}")
         if status == OFF and ask.user is not None and ask.user.grants:
             raise limited_key(ask.user, "lift a legal hold")
         await anew(partial(self._hold, ask, held=status == ON))
@@ -122,7 +122,10 @@ class LockOperations:
     async def before_removal(
         self, ask: Ask, bucket: Admitted, condition: Condition | None, found: Found
     ) -> None:
-        """Let a version be deleted; lifts governance retention if asked to. Raises AccessDenied."""
+        """Check that a version may be deleted, bypassing governance retention on request.
+
+        Raises AccessDenied.
+        """
         if condition is not None:
             await condition(found)
         protection = found.attr.protection
@@ -142,7 +145,7 @@ class LockOperations:
         await self._files.retention.clear(found.attr.ino, bypass_governance=True, caller=caller)
 
     async def _bypasses(self, ask: Ask) -> bool:
-        """Tell whether a request bypasses governance retention. Raises AccessDenied."""
+        """Return whether a request bypasses governance retention. Raises AccessDenied."""
         if ask.headers.get("x-amz-bypass-governance-retention", "").lower() != "true":
             return False
         await self._buckets.open(replace(ask, action=actions.BYPASS), writes=True)
@@ -163,15 +166,17 @@ class LockOperations:
 def _configuration(document: Tree) -> LockConfiguration:
     if document.get("ObjectLockEnabled").strip() != ENABLED:
         raise S3Error("MalformedXML", f"ObjectLockEnabled can only be {ENABLED}")
-    defaults = [one for rule in document.all("Rule") for one in rule.all()]
+    defaults = [element for rule in document.all("Rule") for element in rule.all()]
     if not defaults:
         return LockConfiguration()
     mode = locks.read_mode(defaults[0].get("Mode").strip(), "MalformedXML")
-    periods = [one for one in defaults[0].all() if one.name in _PERIODS_MAX]
+    periods = [element for element in defaults[0].all() if element.name in _PERIODS_MAX]
     if len(periods) != 1:
         raise S3Error("MalformedXML", "a default retention has either Days or Years")
     unit, length = periods[0].name, read_decimal(periods[0].text.strip())
     if not length or length > _PERIODS_MAX[unit]:
-        raise S3Error("InvalidRetentionPeriod", f"{unit} is 1 to {_PERIODS_MAX[unit]}")
+        raise S3Error(
+            "InvalidRetentionPeriod", f"{unit} must be between 1 and {_PERIODS_MAX[unit]}"
+        )
     days, years = (length, 0) if unit == "Days" else (0, length)
     return LockConfiguration(mode=mode.name, days=days, years=years)

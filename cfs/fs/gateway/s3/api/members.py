@@ -22,7 +22,7 @@ from cfs.net.http.message import Request
 META = "x-amz-meta-"
 ENCRYPTION = "x-amz-server-side-encryption"
 EVERYWHERE = frozenset({"x-amz-expected-bucket-owner", "x-amz-request-payer"})
-"""Applied by every operation. The second consents to charges, of which there are none."""
+"""Headers that every S3 operation accepts. Requester-pays is a no-op: nothing is billed."""
 
 _ACL = {"x-amz-acl"} | {
     f"x-amz-grant-{name}" for name in ("read", "write", "read-acp", "write-acp", "full-control")
@@ -126,7 +126,7 @@ UNSUPPORTED: Mapping[str, str] = {
     "x-amz-write-offset-bytes": "appending to an object",
     "content-range": "writing a part of an object",
 }
-"""By the beginning of a header's name, the feature that it asks for."""
+"""The unsupported S3 features, by the header name prefix that requests each."""
 
 VALUES: Mapping[str, tuple[str, ...]] = {
     ENCRYPTION: ("AES256",),
@@ -144,7 +144,7 @@ VALUES: Mapping[str, tuple[str, ...]] = {
     "x-amz-checksum-type": ("COMPOSITE", "FULL_OBJECT"),
     "x-amz-optional-object-attributes": ("RestoreStatus",),
 }
-"""The values of a header that are carried out, in any letter case."""
+"""The supported values of enumerated headers, compared case-insensitively."""
 _VALUE_CODES = {ENCRYPTION: "NotImplemented", "x-amz-storage-class": "InvalidStorageClass"}
 
 _PROTECTS = re.compile(
@@ -156,7 +156,10 @@ _SELECTS = ("versionId", "partNumber")
 
 
 def checked(operation: str, request: Request, query: Mapping[str, str]) -> Request:
-    """Return the request without the headers that describe nothing here. Raises S3Error."""
+    """Validate a request's headers and drop those irrelevant to its operation.
+
+    Raises S3Error.
+    """
     applied = APPLIED[operation]
     changes = request.method not in {"GET", "HEAD"}
     for name, value in request.headers.items():

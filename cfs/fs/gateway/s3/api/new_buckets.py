@@ -1,4 +1,4 @@
-"""What `CreateBucket` asks for: an ACL, object ownership, Object Lock, a region and tags."""
+"""The options of `CreateBucket`: ACL, object ownership, Object Lock, region and tags."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _REGION = re.compile(r"[A-Za-z0-9._:-]{0,64}")
 
 
 class NewBucket(NamedTuple):
-    """The options of one request."""
+    """The parsed options of a `CreateBucket` request."""
 
     acl: Grants | None
-    """None leaves the permissions to the umask."""
+    """The new bucket's ACL; None leaves the permissions to the umask."""
     explicit: bool
     """The request names the ACL; otherwise it is the cluster's default."""
     settings: dict[str, Any]
@@ -36,7 +36,7 @@ class NewBucket(NamedTuple):
 
     @classmethod
     def of(cls, files: Files, ask: Ask, user: Key, body: bytes) -> NewBucket:
-        """Read a request. Raises S3Error."""
+        """Parse the options of a `CreateBucket` request. Raises S3Error."""
         ownership = ask.headers.get("x-amz-object-ownership", "")
         legacy = not (ask.access.private or ownership)
         if legacy and canned.shares(ask.headers):
@@ -55,11 +55,11 @@ class NewBucket(NamedTuple):
 
     @property
     def mode(self) -> int:
-        """Of the new directory, so that a private bucket is never open for a moment."""
+        """The initial mode of the bucket's directory, which never exposes a private bucket."""
         return 0o777 if self.acl is None else 0o700
 
     async def apply(self, files: Files, bucket: Bucket) -> None:
-        """Configure a bucket that was just made; durable on return."""
+        """Apply the options to a newly created bucket; durable on return."""
         for name, value in self.settings.items():
             await write_setting(files, bucket, name, value)
         if self.acl is not None:
@@ -109,5 +109,5 @@ def _configuration(body: bytes) -> dict[str, Any]:
     region = document.get("LocationConstraint", "").strip()
     if not _REGION.fullmatch(region):
         raise S3Error("InvalidLocationConstraint", "a region has up to 64 letters, digits and -")
-    tags = [tags_in(one, BUCKET_TAGS_MAX) for one in document.all("Tags")]
+    tags = [tags_in(element, BUCKET_TAGS_MAX) for element in document.all("Tags")]
     return {"region": "" if region == DEFAULT_REGION else region, "tags": tags[0] if tags else {}}

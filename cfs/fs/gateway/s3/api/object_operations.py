@@ -1,4 +1,4 @@
-"""The operations on objects that are whole."""
+"""The S3 operations that read, write, copy and tag objects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from cfs.net.http.message import Response
 
 META_BYTES_MAX = 8 << 10
 KEPT = ("cache-control", "content-disposition", "content-encoding", "content-language", "expires")
-"""Headers that readers get as writers sent them."""
+"""HTTP headers that are stored with an object and returned on download."""
 UNKNOWN_TYPE = "binary/octet-stream"
 _COMPRESSED = {
     "gzip": "application/gzip", "bzip2": "application/x-bzip2", "xz": "application/x-xz",
@@ -52,7 +52,7 @@ class Source(NamedTuple):
 
 
 class ObjectOperations:
-    """Carries them out."""
+    """Handlers for the S3 operations on single objects."""
 
     def __init__(
         self, buckets: BucketOperations, tree: Tree, writer: Writer, versions: Versions
@@ -66,7 +66,7 @@ class ObjectOperations:
     # --- reading
 
     async def get(self, ask: Ask) -> Response:
-        """`GetObject`."""
+        """Handle the S3 `GetObject` request."""
         bucket = await self._buckets.open(ask)
         found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
         access.check(found.attr, bucket.visitor.caller, access.READ)
@@ -78,12 +78,16 @@ class ObjectOperations:
                 raise
             return Response(status=304, headers=headers)
         size = size_of(found.attr)
-        wish = ask.headers.get("range")
-        span = parse_range(wish, size) if wish and is_as_known(ask.headers, headers) else None
+        range_header = ask.headers.get("range")
+        span = (
+            parse_range(range_header, size)
+            if range_header and is_as_known(ask.headers, headers)
+            else None
+        )
         summed = notes if span is None else Notes()
         if "partNumber" in ask.query:
-            if wish:
-                raise S3Error("InvalidRequest", "ask for either a range or a partNumber")
+            if range_header:
+                raise S3Error("InvalidRequest", "specify either a range or a partNumber, not both")
             span = _part(ask, notes, size)
             summed = notes.of_part(ask.number("partNumber", 0, PARTS_MAX))
             headers["x-amz-mp-parts-count"] = str(len(notes.parts) or 1)
@@ -101,12 +105,12 @@ class ObjectOperations:
         return Response(status=status, headers=headers, body=body, length=length)
 
     async def find(self, bucket: Admitted, key: bytes, version: str) -> tuple[Found, Notes]:
-        """Find an object, or a version of it. Raises NoSuchKey and its like."""
-        found, notes = await self._found(bucket, key, version)
+        """Find an object or version and its metadata. Raises S3Error, such as NoSuchKey."""
+        found, notes = await self._find(bucket, key, version)
         bucket.confirm(found.attr)
         return found, notes
 
-    async def _found(self, bucket: Bucket, key: bytes, version: str) -> tuple[Found, Notes]:
+    async def _find(self, bucket: Bucket, key: bytes, version: str) -> tuple[Found, Notes]:
         if not version:
             try:
                 found = await self.tree.find(bucket, key)
@@ -118,15 +122,15 @@ class ObjectOperations:
         found = await self.versions.find(bucket, key, version)
         notes = await read_notes(self.files, found.attr)
         if notes.deleted:
-            gone = S3Error("MethodNotAllowed", "this version stands for the object's removal")
-            gone.headers = marker_header(notes)
-            raise gone
+            refusal = S3Error("MethodNotAllowed", "this version is a delete marker")
+            refusal.headers = marker_header(notes)
+            raise refusal
         return found, notes
 
     # --- writing
 
     async def put(self, ask: Ask) -> Response:
-        """`PutObject`."""
+        """Handle the S3 `PutObject` request."""
         notes = noted(told(ask))
         bucket = await self._buckets.open(ask, writes=True)
         payload = Payload(ask.request, ask.signed, md5=True)
@@ -136,25 +140,25 @@ class ObjectOperations:
         return Response(headers=headers | version_header(stored.notes))
 
     async def goal(self, ask: Ask, bucket: Admitted, notes: Notes) -> Goal:
-        """Return where a request stores its object, and with which protection. Raises S3Error."""
-        new, lock = self._wishes(ask, bucket)
+        """Return a new object's destination, including its ACL and lock. Raises S3Error."""
+        new, lock = self._acl_and_lock(ask, bucket)
         goal = await self.versions.begin(bucket, ask.key, notes)
         return lock.at(new.at(goal), self.tree, self.versions, bucket, ask.key)
 
-    def _wishes(self, ask: Ask, bucket: Admitted) -> tuple[NewObject, NewLock]:
+    def _acl_and_lock(self, ask: Ask, bucket: Admitted) -> tuple[NewObject, NewLock]:
         lock = NewLock.of(self.files, bucket, ask.headers)
         check_future(self.files, lock.retention)
         return NewObject.of(self.files, ask, bucket, ask.headers), lock
 
     def upload_notes(self, ask: Ask, bucket: Admitted) -> Notes:
-        """Return the notes of a new upload, with the headers that apply at its end."""
-        self._wishes(ask, bucket)
+        """Return a new multipart upload's metadata, with the headers applied on completion."""
+        self._acl_and_lock(ask, bucket)
         notes = noted(told(ask))
         notes.headers |= deferred(ask.headers)
         return notes
 
     def upload_goal(self, ask: Ask, bucket: Admitted, notes: Notes, goal: Goal) -> Goal:
-        """Move the deferred headers from an upload's notes to its goal; they are checked anew."""
+        """Revalidate an upload's deferred ACL and lock headers; apply them to its destination."""
         headers = deferred(notes.headers)
         notes.headers = {n: value for n, value in notes.headers.items() if n not in headers}
         goal = NewObject.of(self.files, ask, bucket, headers).at(goal)
@@ -162,7 +166,7 @@ class ObjectOperations:
         return lock.at(goal, self.tree, self.versions, bucket, ask.key)
 
     async def copy(self, ask: Ask) -> Response:
-        """`CopyObject`."""
+        """Handle the S3 `CopyObject` request."""
         found, notes, source = await self.source(ask)
         replaces = ask.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
         itself = (source.bucket.name, source.key, source.version) == (ask.bucket, ask.key, "")
@@ -185,7 +189,7 @@ class ObjectOperations:
             after.checksum, after.part_sums, after.composite = {name: value}, {}, False
         goal = await self.goal(ask, bucket, after)
         stored = await self._copy(source.bucket, ask, found, after, goal)
-        answer = xml(
+        response = xml(
             "CopyObjectResult",
             [
                 ("ETag", f'"{stored.notes.etag}"'),
@@ -193,19 +197,19 @@ class ObjectOperations:
                 *checksum_elements(stored.notes),
             ],
         )
-        answer.headers = {**answer.headers, **version_header(stored.notes)}
+        response.headers = {**response.headers, **version_header(stored.notes)}
         if source.version:
-            answer.headers = {**answer.headers, "x-amz-copy-source-version-id": source.version}
-        return answer
+            response.headers = {**response.headers, "x-amz-copy-source-version-id": source.version}
+        return response
 
     async def source(self, ask: Ask) -> tuple[Found, Notes, Source]:
-        """Find what `x-amz-copy-source` names. Raises S3Error."""
+        """Find the source object in the `x-amz-copy-source` header. Raises S3Error."""
         named, _, query = ask.headers["x-amz-copy-source"].partition("?")
         version = dict(parse_qsl(query)).get("versionId", "")
         path = unquote_to_bytes(named).removeprefix(b"/")
         name, _, key = path.partition(b"/")
         if not key:
-            raise S3Error("InvalidArgument", f"x-amz-copy-source is BUCKET/KEY, not {named}")
+            raise S3Error("InvalidArgument", f"x-amz-copy-source must be BUCKET/KEY, not {named}")
         bucket = await self._buckets.open_source(ask, name.decode("utf-8", "replace"), key, version)
         found, notes = await self.find(bucket, key, version)
         access.check(found.attr, bucket.visitor.caller, access.READ)
@@ -227,9 +231,9 @@ class ObjectOperations:
 
         return await self._writer.put_filled(goal, fill, ask.headers)
 
-    # --- what is known beside the bytes
+    # --- tags and attributes
 
-    async def _known(self, ask: Ask, *, writes: bool = False) -> tuple[Bucket, Found, Notes]:
+    async def _find_checked(self, ask: Ask, *, writes: bool = False) -> tuple[Bucket, Found, Notes]:
         bucket = await self._buckets.open(ask, writes=writes)
         found, notes = await self.find(bucket, ask.key, ask.query.get("versionId", ""))
         want = access.WRITE if writes else access.READ
@@ -237,54 +241,56 @@ class ObjectOperations:
         return bucket, found, notes
 
     async def get_tags(self, ask: Ask) -> Response:
-        """`GetObjectTagging`."""
-        _, _, notes = await self._known(ask)
+        """Handle the S3 `GetObjectTagging` request."""
+        _, _, notes = await self._find_checked(ask)
         return xml("Tagging", [("TagSet", tag_elements(notes.tags))])
 
     async def put_tags(self, ask: Ask) -> Response:
-        """`PutObjectTagging`."""
+        """Handle the S3 `PutObjectTagging` request."""
         tags = read_tags(await self._buckets.body(ask))
         return await anew(lambda: self._tag(ask, tags, 200))
 
     async def remove_tags(self, ask: Ask) -> Response:
-        """`DeleteObjectTagging`."""
+        """Handle the S3 `DeleteObjectTagging` request."""
         return await anew(lambda: self._tag(ask, {}, 204))
 
     async def _tag(self, ask: Ask, tags: dict[str, str], status: int) -> Response:
-        _, found, notes = await self._known(ask, writes=True)
+        _, found, notes = await self._find_checked(ask, writes=True)
         notes.tags = tags
         await self.files.setxattr(found.attr.ino, XATTR, notes.encoded())
         await self.files.sync_names()
         return Response(status=status)
 
     async def attributes(self, ask: Ask) -> Response:
-        """`GetObjectAttributes`."""
-        _, found, notes = await self._known(ask)
+        """Handle the S3 `GetObjectAttributes` request."""
+        _, found, notes = await self._find_checked(ask)
         wanted = {w.strip() for w in ask.headers.get("x-amz-object-attributes", "").split(",")}
         if not wanted <= _ATTRIBUTES:
             names = ", ".join(sorted(_ATTRIBUTES))
-            raise S3Error("InvalidArgument", f"x-amz-object-attributes lists some of {names}")
-        said: list[tuple[str, Content]] = []
+            raise S3Error(
+                "InvalidArgument", f"x-amz-object-attributes must list one or more of {names}"
+            )
+        elements: list[tuple[str, Content]] = []
         if "ETag" in wanted:
-            said.append(("ETag", notes.etag))
+            elements.append(("ETag", notes.etag))
         if "Checksum" in wanted and notes.checksum:
-            said.append(("Checksum", checksum_elements(notes)))
+            elements.append(("Checksum", checksum_elements(notes)))
         if "ObjectParts" in wanted and notes.parts:
-            said.append(("ObjectParts", _parts(ask, notes)))
+            elements.append(("ObjectParts", _parts(ask, notes)))
         if "StorageClass" in wanted:
-            said.append(("StorageClass", "STANDARD"))
+            elements.append(("StorageClass", "STANDARD"))
         if "ObjectSize" in wanted:
-            said.append(("ObjectSize", size_of(found.attr)))
-        answer = xml("GetObjectAttributesResponse", said)
-        known = {"last-modified": http_date(found.attr.mtime_ns), **version_header(notes)}
-        answer.headers = {**answer.headers, **known}
-        return answer
+            elements.append(("ObjectSize", size_of(found.attr)))
+        response = xml("GetObjectAttributesResponse", elements)
+        headers = {"last-modified": http_date(found.attr.mtime_ns), **version_header(notes)}
+        response.headers = {**response.headers, **headers}
+        return response
 
 
 async def copy_span(
     files: Files, found: Found, bucket: Bucket, target: int, to: int, span: Span
 ) -> None:
-    """Have an open file refer to bytes of an object, as its reader."""
+    """Copy a byte range of an object into an open file by reference, as the bucket's user."""
     source = await files.open(found.attr.ino, os.O_RDONLY, caller=bucket.visitor.caller)
     try:
         at = span.start
@@ -293,7 +299,7 @@ async def copy_span(
                 source, at, target, to + at - span.start, span.stop - at
             )
             if not done:
-                raise S3Error("ServiceUnavailable", "the source was cut while it was copied")
+                raise S3Error("ServiceUnavailable", "the source was truncated during the copy")
             at += done
         await check_unchanged(files, found.attr)
     finally:
@@ -302,14 +308,14 @@ async def copy_span(
 
 
 def _parts(ask: Ask, notes: Notes) -> list[tuple[str, Content]]:
-    """Tell of the parts that an object was sent in, page by page."""
+    """Return the XML elements for one page of a multipart object's parts."""
     after = ask.number("x-amz-part-number-marker", 0, len(notes.parts))
-    most = ask.number("x-amz-max-parts", KEYS_MAX, KEYS_MAX)
-    page = list(enumerate(notes.parts, 1))[after : after + most]
+    limit = ask.number("x-amz-max-parts", KEYS_MAX, KEYS_MAX)
+    page = list(enumerate(notes.parts, 1))[after : after + limit]
     last = page[-1][0] if page else after
     return [
         ("PartsCount", len(notes.parts)), ("PartNumberMarker", after),
-        ("NextPartNumberMarker", last), ("MaxParts", most),
+        ("NextPartNumberMarker", last), ("MaxParts", limit),
         ("IsTruncated", last < len(notes.parts)),
         *(
             ("Part", [("PartNumber", number), ("Size", size), *sum_elements(notes.of_part(number))])
@@ -319,7 +325,7 @@ def _parts(ask: Ask, notes: Notes) -> list[tuple[str, Content]]:
 
 
 def _part(ask: Ask, notes: Notes, size: int) -> Span | None:
-    """Give the bytes of the part that is asked for. Raises InvalidPartNumber."""
+    """Return the byte range of the requested `partNumber`. Raises InvalidPartNumber."""
     lengths = notes.parts or [size]
     number = ask.number("partNumber", 0, len(lengths) + 1)
     if not 1 <= number <= len(lengths):
@@ -329,7 +335,7 @@ def _part(ask: Ask, notes: Notes, size: int) -> Span | None:
 
 
 def told(ask: Ask) -> Mapping[str, str]:
-    """Give the headers of a request with the metadata that its presigned address has."""
+    """Return a request's headers plus the user metadata in its presigned URL."""
     if ask.signed is None:
         return ask.headers
     query = {name.lower(): value for name, value in ask.query.items()}
@@ -337,13 +343,15 @@ def told(ask: Ask) -> Mapping[str, str]:
 
 
 def noted(headers: Mapping[str, str]) -> Notes:
-    """Take from a request what readers are to be told. Raises S3Error."""
+    """Parse object metadata and tags from request headers. Raises S3Error."""
     meta = {n.removeprefix(META): v for n, v in headers.items() if n.startswith(META)}
     if sum(len(name) + len(value) for name, value in meta.items()) > META_BYTES_MAX:
-        raise S3Error("MetadataTooLarge", f"metadata have at most {META_BYTES_MAX} bytes")
+        raise S3Error(
+            "MetadataTooLarge", f"user metadata exceeds the limit of {META_BYTES_MAX} bytes"
+        )
     kept = {name: headers[name] for name in KEPT if name in headers}
     encoding = kept.get("content-encoding", "")
-    if "aws-chunked" in encoding:  # of the way here, not of the object
+    if "aws-chunked" in encoding:  # describes the transfer, not the object
         rest = [w.strip() for w in encoding.split(",") if w.strip() != "aws-chunked"]
         kept["content-encoding"] = ",".join(rest)
         if not rest:
@@ -357,12 +365,12 @@ def noted(headers: Mapping[str, str]) -> Notes:
     try:
         notes.encoded()
     except UnicodeEncodeError:
-        raise S3Error("InvalidArgument", "metadata in a query or a form are UTF-8") from None
+        raise S3Error("InvalidArgument", "metadata in a query or a form must be UTF-8") from None
     return notes
 
 
 def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
-    """Give the headers that describe an object."""
+    """Return the response headers that describe an object."""
     guessed, compression = mimetypes.guess_type(found.place.name.decode(errors="replace"))
     if compression:  # the guess describes the bytes after decompression
         guessed = _COMPRESSED.get(compression)
@@ -387,19 +395,19 @@ def shown(ask: Ask, found: Found, notes: Notes) -> dict[str, str]:
 
 
 def version_header(notes: Notes) -> dict[str, str]:
-    """Give the header that names a version, if it has a name."""
+    """Return the `x-amz-version-id` header, if the object has a version id."""
     return {"x-amz-version-id": notes.id} if notes.id else {}
 
 
 def marker_header(notes: Notes | None) -> dict[str, str]:
-    """Give the headers that tell of a removal, if that is what a version stands for."""
+    """Return the delete marker headers, if the version is a delete marker."""
     if notes is None or not notes.deleted:
         return {}
     return {"x-amz-delete-marker": "true", "x-amz-version-id": notes.id or NULL}
 
 
 def checksum_headers(notes: Notes) -> dict[str, str]:
-    """Give an object's checksums as headers."""
+    """Return an object's checksums as response headers."""
     headers = {digests.PREFIX + name: value for name, value in notes.checksum.items()}
     if headers:
         headers["x-amz-checksum-type"] = "COMPOSITE" if notes.composite else "FULL_OBJECT"
@@ -407,13 +415,13 @@ def checksum_headers(notes: Notes) -> dict[str, str]:
 
 
 def sum_elements(notes: Notes) -> list[tuple[str, Content]]:
-    """Give the checksums of an object or a part as elements of a document."""
+    """Return the checksums of an object or part as XML elements."""
     return [(f"Checksum{name.upper()}", value) for name, value in notes.checksum.items()]
 
 
 def checksum_elements(notes: Notes) -> list[tuple[str, Content]]:
-    """Give an object's checksums, and of which type they are, as elements of a document."""
-    found = sum_elements(notes)
-    if found:
-        found.append(("ChecksumType", "COMPOSITE" if notes.composite else "FULL_OBJECT"))
-    return found
+    """Return an object's checksums and their checksum type as XML elements."""
+    elements = sum_elements(notes)
+    if elements:
+        elements.append(("ChecksumType", "COMPOSITE" if notes.composite else "FULL_OBJECT"))
+    return elements

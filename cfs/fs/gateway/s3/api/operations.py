@@ -1,11 +1,11 @@
-"""The table of operations: by method, by what a request is about, and by the word of its query.
+"""Routes S3 requests by HTTP method, target (service, bucket, object) and subresource.
 
-Each row has the operation's name, what bucket policies call it, and who carries it out. What has no
-row answers `NotImplemented` by its name.
+Each row holds the operation's name, its action in bucket policies, and its handler. An operation
+without a row fails with `NotImplemented`, and the error names it.
 
-S3 adds operations by adding a word without a value to the query: `DELETE /b/k?annotation`. So a
-request that changes something and has such a word that is not known here is refused. Passed over,
-the word would leave a request to delete the object.
+S3 adds operations as query parameters without a value: `DELETE /b/k?annotation`. A modifying
+request with an unknown parameter of that form is therefore refused. Ignoring the parameter would
+turn this example into a request to delete the object.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from cfs.net.http.message import Response
 
 Run = Callable[[Ask], Awaitable[Response]]
 _Row = tuple[str, str, str, str, str, Run]
-"""Method, level, word of the query, name, action if it differs from the name, handler."""
+"""A route: method, target, subresource, operation, policy action if different, handler."""
 _VERBS = {"GET": "Get", "HEAD": "Head", "PUT": "Put", "POST": "Post", "DELETE": "Delete"}
 COPIES = {"CopyObject", "UploadPartCopy"}
 WORDS = {
@@ -50,7 +50,7 @@ WORDS = {
     "select": "Content", "tagging": "Tagging", "torrent": "Torrent", "uploads": "Uploads",
     "versioning": "Versioning", "versions": "Versions", "website": "Website",
 }  # fmt: skip
-"""Words of a query that name an operation, and what they add to its name."""
+"""S3 subresources, with the suffix that each adds to an operation's name."""
 _NAMES = {
     ("GET", "bucket", "abac"): "GetBucketAbac",
     ("PUT", "bucket", "abac"): "PutBucketAbac",
@@ -75,22 +75,22 @@ _NAMES = {
         for kind in ("AnnotationTable", "InventoryTable", "JournalTable")
     },
 }
-"""Operations that are not there, and whose names do not follow from `WORDS`."""
+"""Unimplemented operations whose names cannot be derived from `SUBRESOURCES`."""
 _LISTS = {
     "analytics": "id", "annotation": "annotationName", "intelligent-tiering": "id",
     "inventory": "id", "metrics": "id",
 }  # fmt: skip
-"""A GET with one of these words lists them all, unless this parameter names one."""
-_NEW_WORD = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
-"""What may name an operation; the others are headers in a query, and parameters left empty."""
+"""Subresources whose GET is a List operation unless the given parameter is present."""
+_POSSIBLE_SUBRESOURCE = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
+"""Matches possible subresource names, excluding query headers and an empty versionId."""
 
 
 class Operation(NamedTuple):
-    """A row."""
+    """An S3 operation: its name, policy action and handler."""
 
     name: str
     action: str
-    """In policies, behind `s3:`."""
+    """The operation's action in bucket policies, without the `s3:` prefix."""
     run: Run
 
 
@@ -100,7 +100,7 @@ def table_of(
     forms: FormOperations, lists: AccessLists, removals: RemovalOperations,
     sharing: SharingOperations, locks: LockOperations,
 ) -> Mapping[tuple[str, str, str], Operation]:  # fmt: skip
-    """Give the table."""
+    """Build the routing table, keyed by HTTP method, target and subresource."""
     rows: list[_Row] = [
         ("GET", "service", "", "ListBuckets", "ListAllMyBuckets", buckets.list_buckets),
         ("GET", "bucket", "", "ListObjects", "ListBucket", buckets.list_objects),
@@ -111,17 +111,41 @@ def table_of(
         ("GET", "bucket", "location", "GetBucketLocation", "", buckets.location),
         ("GET", "bucket", "tagging", "GetBucketTagging", "", settings.get_tags),
         ("PUT", "bucket", "tagging", "PutBucketTagging", "", settings.put_tags),
-        ("DELETE", "bucket", "tagging", "DeleteBucketTagging", "PutBucketTagging",
-         settings.remove_tags),
+        (
+            "DELETE",
+            "bucket",
+            "tagging",
+            "DeleteBucketTagging",
+            "PutBucketTagging",
+            settings.remove_tags,
+        ),
         ("GET", "bucket", "cors", "GetBucketCors", "GetBucketCORS", settings.get_cors),
         ("PUT", "bucket", "cors", "PutBucketCors", "PutBucketCORS", settings.put_cors),
         ("DELETE", "bucket", "cors", "DeleteBucketCors", "PutBucketCORS", settings.remove_cors),
-        ("GET", "bucket", "lifecycle", "GetBucketLifecycleConfiguration",
-         "GetLifecycleConfiguration", settings.get_expiry),
-        ("PUT", "bucket", "lifecycle", "PutBucketLifecycleConfiguration",
-         "PutLifecycleConfiguration", settings.put_expiry),
-        ("DELETE", "bucket", "lifecycle", "DeleteBucketLifecycle", "PutLifecycleConfiguration",
-         settings.remove_expiry),
+        (
+            "GET",
+            "bucket",
+            "lifecycle",
+            "GetBucketLifecycleConfiguration",
+            "GetLifecycleConfiguration",
+            settings.get_expiry,
+        ),
+        (
+            "PUT",
+            "bucket",
+            "lifecycle",
+            "PutBucketLifecycleConfiguration",
+            "PutLifecycleConfiguration",
+            settings.put_expiry,
+        ),
+        (
+            "DELETE",
+            "bucket",
+            "lifecycle",
+            "DeleteBucketLifecycle",
+            "PutLifecycleConfiguration",
+            settings.remove_expiry,
+        ),
         ("GET", "object", "", "GetObject", "", objects.get),
         ("HEAD", "object", "", "HeadObject", "GetObject", objects.get),
         ("GET", "object", "attributes", "GetObjectAttributes", "", objects.attributes),
@@ -139,15 +163,30 @@ def table_of(
         ("DELETE", "object", "uploadId", "AbortMultipartUpload", "", uploads.abort),
         ("GET", "object", "uploadId", "ListParts", "ListMultipartUploadParts", uploads.list_parts),
         ("POST", "bucket", "", "PostObject", "PutObject", forms.post),
-        ("GET", "bucket", "uploads", "ListMultipartUploads", "ListBucketMultipartUploads",
-         uploads.list_uploads),
+        (
+            "GET",
+            "bucket",
+            "uploads",
+            "ListMultipartUploads",
+            "ListBucketMultipartUploads",
+            uploads.list_uploads,
+        ),
         ("GET", "bucket", "versioning", "GetBucketVersioning", "", settings.get_versioning),
         ("PUT", "bucket", "versioning", "PutBucketVersioning", "", settings.put_versioning),
-        ("GET", "bucket", "versions", "ListObjectVersions", "ListBucketVersions",
-         versions.list_versions),
+        (
+            "GET",
+            "bucket",
+            "versions",
+            "ListObjectVersions",
+            "ListBucketVersions",
+            versions.list_versions,
+        ),
         *_protection_rows(sharing, lists, locks),
-        *(("GET", "bucket", word, *names, fixed.get) for word, names in FIXED.items()),
-    ]  # fmt: skip
+        *(
+            ("GET", "bucket", subresource, *names, fixed.get)
+            for subresource, names in FIXED.items()
+        ),
+    ]
     return {row[:3]: Operation(row[3], row[4] or row[3], row[5]) for row in rows}
 
 
@@ -187,21 +226,32 @@ def _protection_rows(
 
 
 def word_of(method: str, level: str, query: Mapping[str, str]) -> str:
-    """Give the word of a query that names the operation; empty: it is the plain one."""
-    bare = [word for word, value in query.items() if not value]
-    found = [word for word in bare if (method, level, word) in _NAMES]
-    found += [word for word in WORDS if word in query]
+    """Return the subresource that a query selects, or an empty string if there is none."""
+    bare = [subresource for subresource, value in query.items() if not value]
+    candidates = [subresource for subresource in bare if (method, level, subresource) in _NAMES]
+    candidates += [subresource for subresource in WORDS if subresource in query]
     if method not in {"GET", "HEAD"}:
-        found += filter(_NEW_WORD.fullmatch, bare)
-    return found[0] if found else ""
+        candidates += filter(_POSSIBLE_SUBRESOURCE.fullmatch, bare)
+    return candidates[0] if candidates else ""
 
 
-def missing(method: str, level: str, word: str, query: Container[str] | None = None) -> S3Error:
-    """Say what was asked for and is not there."""
+def missing(
+    method: str, level: str, subresource: str, query: Container[str] | None = None
+) -> S3Error:
+    """Return the S3 error for an unimplemented operation or HTTP method."""
     if method not in _VERBS:
-        return S3Error("MethodNotAllowed", f"{method} is nothing that can be done here")
-    usual = _VERBS[method] + level.title() + WORDS.get(word, word and f"?{word}")
-    name = _NAMES.get((method, level, word), usual)
-    if method == "GET" and word in _LISTS and query is not None and _LISTS[word] not in query:
+        return S3Error("MethodNotAllowed", f"the HTTP method {method} is not allowed")
+    default = (
+        _VERBS[method] + level.title() + WORDS.get(subresource, subresource and f"?{subresource}")
+    )
+    name = _NAMES.get((method, level, subresource), default)
+    if (
+        method == "GET"
+        and subresource in _LISTS
+        and query is not None
+        and _LISTS[subresource] not in query
+    ):
         name = f"List{name.removeprefix('Get')}s"
-    return S3Error("NotImplemented", f"{name} is not there; see docs/s3.md for what is")
+    return S3Error(
+        "NotImplemented", f"{name} is not implemented; see docs/s3.md for the supported operations"
+    )

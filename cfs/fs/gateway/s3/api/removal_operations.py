@@ -1,4 +1,4 @@
-"""The operations that remove objects."""
+"""The S3 operations that delete objects."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from cfs.net.http.message import Response
 from cfs.net.tasks import run_all
 
 REMOVED_MAX = 1000
-"""Objects removed by one request."""
+"""Maximum number of objects in one `DeleteObjects` request."""
 AT_ONCE = 16
 
 
 class Wanted(NamedTuple):
-    """An object or a version that is to go, and what it must be; `""`: anything."""
+    """An object or version to delete, with preconditions; an empty string matches anything."""
 
     key: bytes
     version: str
@@ -37,7 +37,7 @@ class Wanted(NamedTuple):
 
 
 class RemovalOperations:
-    """Carries them out."""
+    """Handlers for the S3 operations that delete objects."""
 
     def __init__(
         self, buckets: BucketOperations, tree: Tree, versions: Versions, locks: LockOperations
@@ -48,49 +48,49 @@ class RemovalOperations:
         self._versions = versions
 
     async def remove(self, ask: Ask) -> Response:
-        """`DeleteObject`: done, too, when there is none."""
+        """Handle the S3 `DeleteObject` request, which also succeeds for a missing key."""
         bucket = await self._buckets.open(ask, writes=True)
         match = (
             ask.headers.get(name, "")
             for name in ("if-match", "x-amz-if-match-last-modified-time", "x-amz-if-match-size")
         )
-        headers = await self._removed(
+        headers = await self._delete(
             ask, bucket, Wanted(ask.key, ask.query.get("versionId", ""), *match)
         )
         await self._tree.files.sync_names()
         return Response(status=204, headers=headers)
 
     async def remove_many(self, ask: Ask) -> Response:
-        """`DeleteObjects`: each by itself; the answer names those that stay, and why."""
+        """Handle S3 `DeleteObjects`: delete each key independently and report the failures."""
         await self._buckets.open(replace(ask, action="") if ask.user else ask, writes=True)
         body = await Payload(ask.request, ask.signed).read(DOCUMENT_BYTES_MAX)
         tree = parse(body, "Delete")
         names = ("VersionId", "ETag", "LastModifiedTime", "Size")
         wanted = [
-            Wanted(key_of(one.get("Key")), *(one.get(name, "").strip() for name in names))
-            for one in tree.all("Object")
+            Wanted(key_of(item.get("Key")), *(item.get(name, "").strip() for name in names))
+            for item in tree.all("Object")
         ]
         if not 0 < len(wanted) <= REMOVED_MAX:
-            raise S3Error("MalformedXML", f"name 1 to {REMOVED_MAX} objects")
-        ends: dict[Wanted, S3Error | dict[str, str]] = {}
+            raise S3Error("MalformedXML", f"the request must list 1 to {REMOVED_MAX} objects")
+        results: dict[Wanted, S3Error | dict[str, str]] = {}
 
-        async def remove(one: Wanted) -> None:
-            alone = replace(ask, key=one.key, query={"versionId": one.version})
+        async def remove(item: Wanted) -> None:
+            single = replace(ask, key=item.key, query={"versionId": item.version})
             try:
-                bucket = await self._buckets.open(alone, writes=True)  # policies speak of keys
-                ends[one] = await self._removed(alone, bucket, one)
+                bucket = await self._buckets.open(single, writes=True)  # policies apply per key
+                results[item] = await self._delete(single, bucket, item)
             except CfsError as error:
-                ends[one] = translated(error)
+                results[item] = translated(error)
 
         await run_all(remove, dict.fromkeys(wanted), at_once=AT_ONCE)
         await self._tree.files.sync_names()
         quiet = tree.get("Quiet", "").strip().lower() == "true"
-        told = [_end(one, ends[one]) for one in wanted]
-        told = [end for end in told if end[0] == "Error" or not quiet]
-        return xml("DeleteResult", told)
+        elements = [_result_element(item, results[item]) for item in wanted]
+        elements = [result for result in elements if result[0] == "Error" or not quiet]
+        return xml("DeleteResult", elements)
 
-    async def _removed(self, ask: Ask, bucket: Admitted, wanted: Wanted) -> dict[str, str]:
-        """Remove an object or a version of it; give the headers that tell what that left."""
+    async def _delete(self, ask: Ask, bucket: Admitted, wanted: Wanted) -> dict[str, str]:
+        """Delete an object or version; return the version id and delete marker headers."""
         key, version, *match = wanted
         condition = partial(self._check, wanted) if any(match) else None
         if version and condition is not None:
@@ -98,27 +98,29 @@ class RemovalOperations:
         if version:
             unlocked = partial(self._locks.before_removal, ask, bucket, condition)
             marker = await self._versions.remove_version(bucket, key, version, unlocked)
-            told = {"x-amz-version-id": version}
+            headers = {"x-amz-version-id": version}
         else:
-            left = await self._versions.remove(bucket, key, condition)
-            marker, told = bool(left), {"x-amz-version-id": left} if left else {}
-        return told | ({"x-amz-delete-marker": "true"} if marker else {})
+            marker_id = await self._versions.remove(bucket, key, condition)
+            marker, headers = bool(marker_id), {"x-amz-version-id": marker_id} if marker_id else {}
+        return headers | ({"x-amz-delete-marker": "true"} if marker else {})
 
     async def _check(self, wanted: Wanted, found: Found) -> None:
-        """Raise PreconditionFailed if what is there is not what is meant."""
+        """Raise PreconditionFailed unless an object meets the conditions of its deletion."""
         notes = await read_notes(self._tree.files, found.attr)
-        there_is = notes.etag, found.attr.mtime_ns, size_of(found.attr)
-        check_removal(wanted.etag, wanted.modified, wanted.size, there_is)
+        actual = notes.etag, found.attr.mtime_ns, size_of(found.attr)
+        check_removal(wanted.etag, wanted.modified, wanted.size, actual)
 
 
-def _end(wanted: Wanted, end: S3Error | dict[str, str]) -> tuple[str, list[tuple[str, Content]]]:
-    """Tell what became of an object that was to go."""
-    said: list[tuple[str, Content]] = [("Key", wanted.key.decode("utf-8", "replace"))]
+def _result_element(
+    wanted: Wanted, result: S3Error | dict[str, str]
+) -> tuple[str, list[tuple[str, Content]]]:
+    """Return the `Deleted` or `Error` element for one key of `DeleteObjects`."""
+    elements: list[tuple[str, Content]] = [("Key", wanted.key.decode("utf-8", "replace"))]
     if wanted.version:
-        said.append(("VersionId", wanted.version))
-    if isinstance(end, S3Error):
-        return "Error", [*said, ("Code", end.name), ("Message", str(end))]
-    if "x-amz-delete-marker" in end:
-        said.append(("DeleteMarker", True))
-        said.append(("DeleteMarkerVersionId", end["x-amz-version-id"]))
-    return "Deleted", said
+        elements.append(("VersionId", wanted.version))
+    if isinstance(result, S3Error):
+        return "Error", [*elements, ("Code", result.name), ("Message", str(result))]
+    if "x-amz-delete-marker" in result:
+        elements.append(("DeleteMarker", True))
+        elements.append(("DeleteMarkerVersionId", result["x-amz-version-id"]))
+    return "Deleted", elements

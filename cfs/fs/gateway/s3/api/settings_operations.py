@@ -1,4 +1,4 @@
-"""The operations on what the owner of a bucket says about it."""
+"""The S3 operations on bucket versioning, tags, CORS and lifecycle configuration."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Change = Callable[[Settings], None]
 
 
 class SettingsOperations:
-    """Carries them out."""
+    """Handlers for the S3 operations on bucket settings."""
 
     def __init__(self, buckets: BucketOperations, files: Files) -> None:
         self._buckets = buckets
@@ -47,18 +47,18 @@ class SettingsOperations:
     # --- versions
 
     async def get_versioning(self, ask: Ask) -> Response:
-        """`GetBucketVersioning`."""
-        said = (await self._read(ask)).versioning
-        return xml("VersioningConfiguration", [("Status", said)] if said else "")
+        """Handle the S3 `GetBucketVersioning` request."""
+        status = (await self._read(ask)).versioning
+        return xml("VersioningConfiguration", [("Status", status)] if status else "")
 
     async def put_versioning(self, ask: Ask) -> Response:
-        """`PutBucketVersioning`."""
-        said = parse(await self._body(ask), "VersioningConfiguration")
-        if said.get("MfaDelete", "").strip() not in {"", "Disabled"}:
-            raise S3Error("NotImplemented", "there is no MFA delete here")
-        status = said.get("Status").strip()
+        """Handle the S3 `PutBucketVersioning` request."""
+        document = parse(await self._body(ask), "VersioningConfiguration")
+        if document.get("MfaDelete", "").strip() not in {"", "Disabled"}:
+            raise S3Error("NotImplemented", "MFA delete is not supported")
+        status = document.get("Status").strip()
         if status not in {ENABLED, SUSPENDED}:
-            raise S3Error("MalformedXML", f"Status is {ENABLED} or {SUSPENDED}")
+            raise S3Error("MalformedXML", f"Status must be {ENABLED} or {SUSPENDED}")
         if status != ENABLED and (await self._buckets.open(ask, writes=True)).settings.lock:
             raise S3Error("InvalidBucketState", "a bucket with Object Lock must keep versioning")
         return await self._change(ask, versioning=status)
@@ -66,65 +66,67 @@ class SettingsOperations:
     # --- tags
 
     async def get_tags(self, ask: Ask) -> Response:
-        """`GetBucketTagging`."""
+        """Handle the S3 `GetBucketTagging` request."""
         tags = (await self._read(ask)).tags
         if not tags:
             raise S3Error("NoSuchTagSet", "the bucket has no tags")
         return xml("Tagging", [("TagSet", tag_elements(tags))])
 
     async def put_tags(self, ask: Ask) -> Response:
-        """`PutBucketTagging`."""
-        answer = await self._change(ask, tags=read_tags(await self._body(ask), BUCKET_TAGS_MAX))
-        answer.status = 204
-        return answer
+        """Handle the S3 `PutBucketTagging` request."""
+        response = await self._change(ask, tags=read_tags(await self._body(ask), BUCKET_TAGS_MAX))
+        response.status = 204
+        return response
 
     async def remove_tags(self, ask: Ask) -> Response:
-        """`DeleteBucketTagging`."""
+        """Handle the S3 `DeleteBucketTagging` request."""
         return await self._change(ask, tags={})
 
-    # --- pages of other sites
+    # --- CORS
 
     async def get_cors(self, ask: Ask) -> Response:
-        """`GetBucketCors`."""
+        """Handle the S3 `GetBucketCors` request."""
         rules = (await self._read(ask)).cors
         if not rules:
-            raise S3Error("NoSuchCORSConfiguration", "the bucket has no rules for other sites")
+            raise S3Error("NoSuchCORSConfiguration", "the bucket has no CORS configuration")
         return xml("CORSConfiguration", [("CORSRule", _cors_elements(rule)) for rule in rules])
 
     async def put_cors(self, ask: Ask) -> Response:
-        """`PutBucketCors`."""
+        """Handle the S3 `PutBucketCors` request."""
         tree = parse(await self._body(ask), "CORSConfiguration")
-        rules = [_cors_rule(one) for one in tree.all("CORSRule")]
+        rules = [_cors_rule(element) for element in tree.all("CORSRule")]
         if not 0 < len(rules) <= 100:
-            raise S3Error("MalformedXML", "give 1 to 100 rules")
+            raise S3Error("MalformedXML", "a CORS configuration must have 1 to 100 rules")
         return await self._change(ask, cors=rules)
 
     async def remove_cors(self, ask: Ask) -> Response:
-        """`DeleteBucketCors`."""
+        """Handle the S3 `DeleteBucketCors` request."""
         return await self._change(ask, cors=[])
 
-    # --- objects that go by themselves
+    # --- lifecycle
 
     async def get_expiry(self, ask: Ask) -> Response:
-        """`GetBucketLifecycleConfiguration`."""
+        """Handle the S3 `GetBucketLifecycleConfiguration` request."""
         rules = (await self._read(ask)).expiry
         if not rules:
-            raise S3Error("NoSuchLifecycleConfiguration", "in this bucket nothing goes by itself")
+            raise S3Error(
+                "NoSuchLifecycleConfiguration", "the bucket has no lifecycle configuration"
+            )
         return xml("LifecycleConfiguration", [("Rule", rule_elements(rule)) for rule in rules])
 
     async def put_expiry(self, ask: Ask) -> Response:
-        """`PutBucketLifecycleConfiguration`."""
+        """Handle the S3 `PutBucketLifecycleConfiguration` request."""
         tree = parse(await self._body(ask), "LifecycleConfiguration")
         return await self._change(ask, swept_ms=0, expiry=read_rules(tree))
 
     async def remove_expiry(self, ask: Ask) -> Response:
-        """`DeleteBucketLifecycle`."""
+        """Handle the S3 `DeleteBucketLifecycle` request."""
         return await self._change(ask, expiry=[])
 
 
 def _cors_rule(tree: Tree) -> CorsRule:
     def texts(name: str) -> tuple[str, ...]:
-        return tuple(one.text.strip() for one in tree.all(name))
+        return tuple(element.text.strip() for element in tree.all(name))
 
     rule = CorsRule(
         id=tree.get("ID", ""),
@@ -135,9 +137,9 @@ def _cors_rule(tree: Tree) -> CorsRule:
         max_age_s=read_decimal(tree.get("MaxAgeSeconds", "").strip()),
     )
     if not rule.origins or not rule.methods:
-        raise S3Error("MalformedXML", "a rule has an AllowedOrigin and an AllowedMethod")
+        raise S3Error("MalformedXML", "a CORS rule requires an AllowedOrigin and an AllowedMethod")
     if tree.all("MaxAgeSeconds") and rule.max_age_s is None:
-        raise S3Error("MalformedXML", "MaxAgeSeconds is a number from 0 on")
+        raise S3Error("MalformedXML", "MaxAgeSeconds must be a non-negative integer")
     wrong = next((m for m in rule.methods if m not in {"GET", "PUT", "POST", "DELETE", "HEAD"}), "")
     if wrong:
         raise S3Error("InvalidRequest", f"{wrong} cannot be an AllowedMethod")
@@ -145,9 +147,9 @@ def _cors_rule(tree: Tree) -> CorsRule:
 
 
 def _cors_elements(rule: CorsRule) -> list[tuple[str, Content]]:
-    found: list[tuple[str, Content]] = [("ID", rule.id)] if rule.id else []
-    found += [("AllowedOrigin", one) for one in rule.origins]
-    found += [("AllowedMethod", one) for one in rule.methods]
-    found += [("AllowedHeader", one) for one in rule.headers]
-    found += [("ExposeHeader", one) for one in rule.exposed]
-    return found if rule.max_age_s is None else [*found, ("MaxAgeSeconds", rule.max_age_s)]
+    elements: list[tuple[str, Content]] = [("ID", rule.id)] if rule.id else []
+    elements += [("AllowedOrigin", value) for value in rule.origins]
+    elements += [("AllowedMethod", value) for value in rule.methods]
+    elements += [("AllowedHeader", value) for value in rule.headers]
+    elements += [("ExposeHeader", value) for value in rule.exposed]
+    return elements if rule.max_age_s is None else [*elements, ("MaxAgeSeconds", rule.max_age_s)]

@@ -1,4 +1,4 @@
-"""The operations that decide who may use a bucket: policy, public access block, ownership."""
+"""The S3 operations on bucket policies, the public access block and object ownership."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SWITCHES = {
 
 
 class SharingOperations:
-    """Carries them out."""
+    """Handlers for bucket policies, the public access block and object ownership."""
 
     def __init__(self, buckets: BucketOperations, files: Files) -> None:
         self._buckets = buckets
@@ -32,14 +32,14 @@ class SharingOperations:
     # --- policy
 
     async def get_policy(self, ask: Ask) -> Response:
-        """`GetBucketPolicy`."""
+        """Handle the S3 `GetBucketPolicy` request."""
         text = (await self._buckets.open(ask)).settings.policy
         if not text:
             raise S3Error("NoSuchBucketPolicy", "the bucket has no policy")
         return Response(headers={"content-type": "application/json"}, body=text.encode())
 
     async def policy_status(self, ask: Ask) -> Response:
-        """`GetBucketPolicyStatus`: whether the policy, the ACL or `--public` is for everybody."""
+        """Handle S3 `GetBucketPolicyStatus`, considering the policy, the ACL and `--public`."""
         bucket = await self._buckets.open(ask)
         public = (
             await is_published(self._files, ask.access, bucket.name, bucket.ino)
@@ -49,7 +49,7 @@ class SharingOperations:
         return xml("PolicyStatus", [("IsPublic", public)])
 
     async def put_policy(self, ask: Ask) -> Response:
-        """`PutBucketPolicy`."""
+        """Handle the S3 `PutBucketPolicy` request."""
         body = await self._buckets.body(ask)
         check_size(body)  # first: a parsed policy stays in a cache
         text = body.decode("utf-8", "replace")
@@ -66,7 +66,7 @@ class SharingOperations:
         return Response(status=204)
 
     async def remove_policy(self, ask: Ask) -> Response:
-        """`DeleteBucketPolicy`."""
+        """Handle the S3 `DeleteBucketPolicy` request."""
         bucket = await self._buckets.open(ask, writes=True)
         await write_setting(self._files, bucket, "author", None)
         await write_setting(self._files, bucket, "policy", "")
@@ -75,7 +75,7 @@ class SharingOperations:
     # --- public access block
 
     async def get_block(self, ask: Ask) -> Response:
-        """`GetPublicAccessBlock`."""
+        """Handle the S3 `GetPublicAccessBlock` request."""
         block = (await self._buckets.open(ask)).settings.block
         if not block.configured:
             raise S3Error(
@@ -84,7 +84,7 @@ class SharingOperations:
         return xml(_BLOCK, [(name, getattr(block, field)) for name, field in _SWITCHES.items()])
 
     async def put_block(self, ask: Ask) -> Response:
-        """`PutPublicAccessBlock`."""
+        """Handle the S3 `PutPublicAccessBlock` request."""
         document = parse(await self._buckets.body(ask), _BLOCK)
         switches = {field: document.flag(name) for name, field in _SWITCHES.items()}
         bucket = await self._buckets.open(ask, writes=True)
@@ -93,7 +93,7 @@ class SharingOperations:
         return Response()
 
     async def remove_block(self, ask: Ask) -> Response:
-        """`DeletePublicAccessBlock`."""
+        """Handle the S3 `DeletePublicAccessBlock` request."""
         bucket = await self._buckets.open(ask, writes=True)
         await write_setting(self._files, bucket, "block", PublicAccessBlock())
         return Response(status=204)
@@ -101,7 +101,7 @@ class SharingOperations:
     # --- ownership of new objects
 
     async def get_ownership(self, ask: Ask) -> Response:
-        """`GetBucketOwnershipControls`."""
+        """Handle the S3 `GetBucketOwnershipControls` request."""
         bucket = await self._buckets.open(ask)
         ownership = ENFORCED if bucket.legacy else bucket.settings.ownership
         if not ownership:
@@ -109,7 +109,7 @@ class SharingOperations:
         return xml("OwnershipControls", [("Rule", [("ObjectOwnership", ownership)])])
 
     async def put_ownership(self, ask: Ask) -> Response:
-        """`PutBucketOwnershipControls`."""
+        """Handle the S3 `PutBucketOwnershipControls` request."""
         rules = parse(await self._buckets.body(ask), "OwnershipControls").all("Rule")
         ownership = rules[0].get("ObjectOwnership").strip() if rules else ""
         bucket = await self._buckets.open(ask, writes=True)
@@ -118,7 +118,7 @@ class SharingOperations:
         return Response()
 
     async def remove_ownership(self, ask: Ask) -> Response:
-        """`DeleteBucketOwnershipControls`."""
+        """Handle the S3 `DeleteBucketOwnershipControls` request."""
         bucket = await self._buckets.open(ask, writes=True)
         await write_setting(self._files, bucket, "ownership", "")
         return Response(status=204)

@@ -1,4 +1,4 @@
-"""The operation on versions: listing them."""
+"""The S3 operation that lists object versions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cfs.net.tasks import run_all
 
 
 class VersionOperations:
-    """Carries it out."""
+    """Handler for the S3 `ListObjectVersions` operation."""
 
     def __init__(self, buckets: BucketOperations, lister: Lister, versions: Versions) -> None:
         self._buckets = buckets
@@ -29,7 +29,7 @@ class VersionOperations:
         self._versions = versions
 
     async def list_versions(self, ask: Ask) -> Response:
-        """`ListObjectVersions`."""
+        """Handle the S3 `ListObjectVersions` request."""
         bucket = await self._buckets.open(ask)
         encode = encoding_of(ask)
         prefix, delimiter, marker = map(ask.key_in, ("prefix", "delimiter", "key-marker"))
@@ -37,73 +37,80 @@ class VersionOperations:
         after = ask.query.get("version-id-marker", "")
         if after and not marker:
             raise S3Error("InvalidArgument", "version-id-marker needs a key-marker")
-        wish = Wish(prefix, delimiter, marker, most, going_on=bool(marker), versions=True)
-        found, more = await self._from(bucket, wish, after)
-        shown = found[:most]
-        said: list[tuple[str, Content]] = [
+        query = Wish(prefix, delimiter, marker, most, going_on=bool(marker), versions=True)
+        results, more = await self._collect(bucket, query, after)
+        page = results[:most]
+        elements: list[tuple[str, Content]] = [
             ("Name", ask.bucket), ("Prefix", encode(prefix)), ("KeyMarker", encode(marker)),
             ("VersionIdMarker", after), ("MaxKeys", most), ("IsTruncated", more),
         ]  # fmt: skip
-        said += folding(ask, encode)
+        elements += folding(ask, encode)
         if more:
-            last = shown[-1]
-            said.append(("NextKeyMarker", encode(last if isinstance(last, bytes) else last.key)))
+            last = page[-1]
+            elements.append(
+                ("NextKeyMarker", encode(last if isinstance(last, bytes) else last.key))
+            )
             if isinstance(last, Version):
-                said.append(("NextVersionIdMarker", last.id))
-        for one in shown:
-            if isinstance(one, bytes):
-                said.append(("CommonPrefixes", [("Prefix", encode(one))]))
+                elements.append(("NextVersionIdMarker", last.id))
+        for version in page:
+            if isinstance(version, bytes):
+                elements.append(("CommonPrefixes", [("Prefix", encode(version))]))
             else:
-                said.append(_element(ask, one, encode(one.key)))
-        return xml("ListVersionsResult", said)
+                elements.append(_element(ask, version, encode(version.key)))
+        return xml("ListVersionsResult", elements)
 
-    async def _from(
-        self, bucket: Bucket, wish: Wish, after: str
+    async def _collect(
+        self, bucket: Bucket, query: Wish, after: str
     ) -> tuple[list[Version | bytes], bool]:
-        """Give versions and common prefixes in order, a page at least, and whether more follow it.
+        """Return at least a page of sorted versions and common prefixes, and whether more follow.
 
-        `after`: a version of the key at which the page before this one ended.
+        `after` is the id of the version at which the previous page ended.
         """
-        found: list[Version | bytes] = []
-        if after and wish.after.startswith(wish.prefix) and wish.most:
-            found += await self._rest_of(bucket, wish.after, after, wish.most + 1)
-        while wish.most and len(found) <= wish.most:
-            page = await self._lister.page(bucket, wish._replace(most=wish.most + 1 - len(found)))
+        results: list[Version | bytes] = []
+        if after and query.after.startswith(query.prefix) and query.most:
+            results += await self._rest_of(bucket, query.after, after, query.most + 1)
+        while query.most and len(results) <= query.most:
+            page = await self._lister.page(
+                bucket, query._replace(most=query.most + 1 - len(results))
+            )
             histories = _histories(page)
-            while histories and (room := wish.most + 1 - len(found)) > 0:
+            while histories and (remaining := query.most + 1 - len(results)) > 0:
                 batch, histories = histories[:AT_ONCE], histories[AT_ONCE:]
-                found += await self._expanded(bucket, batch, room)
+                results += await self._expanded(bucket, batch, remaining)
             if not page.last:
                 break
-            wish = wish._replace(after=page.last, going_on=True)
-        return found, len(found) > wish.most
+            query = query._replace(after=page.last, going_on=True)
+        return results, len(results) > query.most
 
     async def _expanded(
-        self, bucket: Bucket, histories: list[_History], room: int
+        self, bucket: Bucket, histories: list[_History], remaining: int
     ) -> list[Version | bytes]:
-        """Give the versions of some keys, until there are `room` of them or no more."""
-        await run_all(partial(self._name, bucket), histories)
+        """Expand keys into their versions, stopping once there are `remaining` results."""
+        await run_all(partial(self._load_names, bucket), histories)
         wanted: list[_History] = []
         count = 0
         for history in histories:
-            if count < room:
+            if count < remaining:
                 wanted.append(history)
                 count += len(history.names) + (history.entry is not None or history.is_common)
-        await run_all(partial(self._describe, room), wanted)
-        found: list[Version | bytes] = []
+        await run_all(partial(self._describe, remaining), wanted)
+        results: list[Version | bytes] = []
         for history in histories:
-            if len(found) >= room:
+            if len(results) >= remaining:
                 break
-            await self._describe(room, history)  # only if versions went meanwhile
-            found += [history.key] if history.is_common else _shown(bucket, history.all())
-        return found
+            # reads more only if versions were deleted meanwhile
+            await self._describe(remaining, history)
+            results += [history.key] if history.is_common else _redacted(bucket, history.all())
+        return results
 
-    async def _name(self, bucket: Bucket, history: _History) -> None:
+    async def _load_names(self, bucket: Bucket, history: _History) -> None:
         if history.has_older:
             entry = history.entry
             names = await self._versions.names(bucket, history.key, entry.attr.ino if entry else 0)
             # a snapshot restore may have made a copy of a noncurrent version current
-            history.names = [one for one in names if entry is None or one.id != entry.notes.id]
+            history.names = [
+                version for version in names if entry is None or version.id != entry.notes.id
+            ]
 
     async def _describe(self, most: int, history: _History) -> None:
         while history.names and (count := most - len(history.older)) > 0:
@@ -111,20 +118,20 @@ class VersionOperations:
             history.older += await self._versions.described(history.key, names)
 
     async def _rest_of(self, bucket: Bucket, key: bytes, after: str, most: int) -> list[Version]:
-        """Give the versions of a key that follow one of them; all, if that one has gone."""
+        """Return a key's versions after the version `after`, or all if that one was deleted."""
         page = await self._lister.page(bucket, Wish(prefix=key, most=1, versions=True))
-        history = next((one for one in _histories(page) if one.key == key), None)
+        history = next((version for version in _histories(page) if version.key == key), None)
         if history is None:
             return []
-        await self._name(bucket, history)
-        ids = [one.id for one in history.names]
+        await self._load_names(bucket, history)
+        ids = [version.id for version in history.names]
         is_current = history.entry is not None and (history.entry.notes.id or NULL) == after
         if not is_current and after not in ids:
             await self._describe(most, history)
-            return _shown(bucket, history.all())
+            return _redacted(bucket, history.all())
         del history.names[: 0 if is_current else ids.index(after) + 1]
         await self._describe(most, history)
-        return _shown(bucket, history.older, await self._versions.newest_file(bucket, key))
+        return _redacted(bucket, history.older, await self._versions.newest_file(bucket, key))
 
 
 @dataclass(slots=True)
@@ -136,15 +143,15 @@ class _History:
     has_older: bool
     is_common: bool
     names: list[Kept] = field(default_factory=list)
-    """Of the noncurrent versions that are not in `older` yet."""
+    """The directory entries of noncurrent versions not yet loaded into `older`."""
     older: list[Version] = field(default_factory=list)
 
     def all(self) -> list[Version]:
-        """Return the versions that have been read, from the latest on."""
+        """Return the key's loaded versions, newest first."""
         versions = list(self.older)
         if (entry := self.entry) is not None:
             versions.insert(0, Version(self.key, entry.notes.id or NULL, entry.attr, entry.notes))
-        return [one._replace(latest=not at) for at, one in enumerate(versions)]
+        return [version._replace(latest=not at) for at, version in enumerate(versions)]
 
 
 def _histories(page: Page) -> list[_History]:
@@ -156,35 +163,37 @@ def _histories(page: Page) -> list[_History]:
     ]
 
 
-def _shown(bucket: Bucket, versions: list[Version], newest: Attr | None = None) -> list[Version]:
-    """Conceal the digests of versions that the visitor may not read.
+def _redacted(bucket: Bucket, versions: list[Version], newest: Attr | None = None) -> list[Version]:
+    """Hide the ETags and checksums of versions that the requester may not read.
 
     `newest`: the key's newest version that is no delete marker, unless it is among `versions`.
     """
     caller = bucket.visitor.caller
-    newest = newest or next((one.attr for one in versions if not one.notes.deleted), None)
+    newest = newest or next(
+        (version.attr for version in versions if not version.notes.deleted), None
+    )
     if caller is None or newest is None:
         return versions
     is_open = access.permits(newest, caller, access.READ)
     return [
-        one._replace(notes=listed_notes(one.attr, one.notes, caller))
-        if is_open or one.attr.uid == caller.uid
-        else one._replace(notes=concealed(one.attr, one.notes))
-        for one in versions
+        version._replace(notes=listed_notes(version.attr, version.notes, caller))
+        if is_open or version.attr.uid == caller.uid
+        else version._replace(notes=concealed(version.attr, version.notes))
+        for version in versions
     ]
 
 
 def _element(ask: Ask, version: Version, key: str) -> tuple[str, Content]:
-    said: list[tuple[str, Content]] = [
+    elements: list[tuple[str, Content]] = [
         ("Key", key), ("VersionId", version.id), ("IsLatest", version.latest),
         ("LastModified", xml_date(version.attr.mtime_ns)),
         ("Owner", ask.person(version.attr.uid)),
     ]  # fmt: skip
     if version.notes.deleted:
-        return "DeleteMarker", said
+        return "DeleteMarker", elements
     size = ("Size", size_of(version.attr))
     return "Version", [
-        *said,
+        *elements,
         ("ETag", f'"{version.notes.etag}"'),
         size,
         ("StorageClass", "STANDARD"),

@@ -1,1 +1,20 @@
-"""The auth package."""
+"""Authentication and authorization of S3 requests.
+
+access             the gateway's cache of access keys and bucket definitions
+users              maps user names, uids and access keys to each other
+signature          AWS Signature Version 4
+signature_v2       presigned URLs with Signature Version 2
+signed             the result of signature verification
+form_policy        signed POST policies of form uploads
+authorization      admits a request to a bucket and selects its credentials
+admitted           the result of authorization
+guests             limits on users admitted by an ACL or by public access
+publication        ties a public bucket to its directory
+actions            policy actions, grouped by the access that they need
+policy             parses and evaluates bucket policies
+policy_conditions  policy conditions
+policy_variables   policy variables
+policy_checks      validates new policies
+grants             stores S3 ACLs as modes and POSIX ACLs
+canned             parses ACLs from requests
+"""

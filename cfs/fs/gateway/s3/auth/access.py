@@ -1,11 +1,11 @@
-"""Access keys and buckets as the cluster has them, known here a few seconds late at most.
+"""Caches the cluster's S3 access keys and bucket definitions for a few seconds.
 
-A key that nobody knows yet is asked for at once, so a new one works when its command returns. One
-that was removed works on for `REFRESH_S` at most. While no root leader answers, what was known last
-counts.
+An unknown key triggers an immediate refresh, so a new key works as soon as its command returns. A
+removed key keeps working for at most `REFRESH_S`. While the root leader is unreachable, the cached
+table stays in use.
 
-A key stores the groups that its user had when it was made. Where the gateway's machine knows the
-user, its user database counts instead, so leaving a group takes effect as it does on a mount.
+A key stores the groups that its user had when it was created. If the user exists on the gateway's
+machine, that user database takes precedence, so leaving a group takes effect as it does on a mount.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cfs.core.errors import CfsError, Refused
 
 REFRESH_S = 5.0
 ASK_AGAIN_S = 0.5
-"""Between questions for keys that nobody knows: strangers may send many."""
+"""Minimum interval between refreshes, which any client can trigger with unknown keys."""
 Groups = Callable[[Key], Awaitable[tuple[int, ...] | None]]
 """Returns the current groups of a key's user; None if this machine does not know the user."""
 
@@ -29,36 +29,39 @@ _LOG = structlog.get_logger()
 
 
 class AccessTable:
-    """The table of one gateway; `ask` gets it from the root leader, None: it has none."""
+    """A gateway's cached table of access keys and bucket definitions.
+
+    `fetch` reads the table from the root leader, and returns None if that leader lacks S3 support.
+    """
 
     def __init__(
-        self, ask: Callable[[], Awaitable[Access | None]], groups: Groups | None = None
+        self, fetch: Callable[[], Awaitable[Access | None]], groups: Groups | None = None
     ) -> None:
         self.table = Access()
-        self._ask = ask
+        self._fetch = fetch
         self._groups = groups
         self._current: dict[str, Key] = {}
         self._keys: dict[str, Key] = {}
-        self._asked_at = float("-inf")
-        self._asking = trio.Lock()
+        self._fetched_at = float("-inf")
+        self._fetching = trio.Lock()
 
     def key(self, access: str) -> Key | None:
-        """Give a key by its public half."""
+        """Return the access key with this id, if any."""
         return self._keys.get(access)
 
     async def current(self, key: Key) -> Key:
         """Return a key with its user's groups as of the last refresh."""
         if self._groups is None or not key.uid:
             return key
-        known = self._current
-        if key.access not in known:
+        cache = self._current
+        if key.access not in cache:
             groups = await self._groups(key)
             same = groups is None or groups == key.groups
-            known[key.access] = key if same else msgspec.structs.replace(key, groups=groups)
-        return known[key.access]
+            cache[key.access] = key if same else msgspec.structs.replace(key, groups=groups)
+        return cache[key.access]
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep the table fresh, for ever. Raises Refused when the cluster is of before S3."""
+        """Refresh the access table periodically. Raises Refused if the cluster predates S3."""
         await self.refresh()
         task_status.started()
         while True:
@@ -69,15 +72,15 @@ class AccessTable:
                 _LOG.warning("s3_access_stale", error=str(error))
 
     async def refresh(self) -> None:
-        """Get the table, unless that was done just now. Raises the error tree."""
-        async with self._asking:
-            if trio.current_time() < self._asked_at + ASK_AGAIN_S:
+        """Fetch the access table, unless it was just fetched. Raises CfsError."""
+        async with self._fetching:
+            if trio.current_time() < self._fetched_at + ASK_AGAIN_S:
                 return
-            table = await self._ask()
+            table = await self._fetch()
             if table is None:
                 raise Refused(
                     "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
                 )
-            self._asked_at = trio.current_time()
+            self._fetched_at = trio.current_time()
             self.table, self._current = table, {}
             self._keys = {key.access: key for key in table.keys}

@@ -5,27 +5,27 @@ from __future__ import annotations
 LISTINGS = frozenset({
     "ListBucket", "ListBucketVersions", "ListBucketMultipartUploads", "GetBucketLocation",
 })  # fmt: skip
-"""Need read and search permission on the bucket's directory."""
+"""Actions that need read and search permission on the bucket's directory."""
 READS = frozenset({
     "GetObject", "GetObjectAttributes", "GetObjectTagging", "GetObjectAcl", "GetObjectRetention",
     "GetObjectLegalHold",
 })  # fmt: skip
-"""Need read permission on the object's file."""
+"""Actions that need read permission on the object's file."""
 TAGGINGS = frozenset({"PutObjectTagging", "DeleteObjectTagging"})
-"""Need write permission on the object's file."""
+"""Actions that need write permission on the object's file."""
 OWNED = frozenset({"PutObjectAcl", "PutObjectRetention", "PutObjectLegalHold"})
-"""Are for the object's owner."""
+"""Actions reserved for the object's owner."""
 WRITES = frozenset({
     "PutObject", "DeleteObject", "AbortMultipartUpload", "ListMultipartUploadParts",
 })  # fmt: skip
-"""Need write permission on the directory of the key."""
+"""Actions that need write permission on the key's directory."""
 BYPASS = "BypassGovernanceRetention"
 ON_POLICY = frozenset({"GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"})
 ADMINISTRATIVE = frozenset({
     "PutBucketPolicy", "DeleteBucketPolicy", "PutBucketPublicAccessBlock",
     "PutBucketOwnershipControls", "PutBucketObjectLockConfiguration", BYPASS,
 })  # fmt: skip
-"""Change who has access or weaken a protection: not for keys that are limited to some buckets."""
+"""Actions that change access or weaken protection, denied to bucket-limited keys."""
 
 _VERSIONED = (
     "GetObject", "GetObjectAcl", "GetObjectAttributes", "GetObjectTagging", "PutObjectAcl",
@@ -53,4 +53,4 @@ ON_BUCKETS = frozenset({
     *LISTINGS, *(verb + name for verb in ("Get", "Put") for name in _CONFIGURATIONS),
     "DeleteBucket", "DeleteBucketPolicy", "DeleteBucketWebsite", "GetBucketPolicyStatus",
 })  # fmt: skip
-"""All actions on a bucket itself, likewise."""
+"""All actions on buckets, including those of unimplemented operations."""

@@ -1,4 +1,4 @@
-"""A bucket as one request may use it: the outcome of `authorization`."""
+"""The result of `authorization`: a bucket and the access that one request has to it."""
 
 from __future__ import annotations
 
@@ -17,25 +17,28 @@ ABSENT = -1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Admitted(Bucket):
-    """`visitor` is the caller, or the sponsor whose grant or policy lends the caller access."""
+    """A bucket together with the credentials and limits authorized for one request.
+
+    `principal` is the caller, or the sponsor whose grant or policy lends the caller access.
+    """
 
     attr: Attr
-    """Of the bucket's directory."""
+    """The attributes of the bucket's directory."""
     settings: Settings
     private: bool
     """S3 has set the bucket's ACL, so new objects are private."""
     legacy: bool
     """Neither the cluster nor the bucket has enabled ACLs, so they change nothing."""
     by_policy: bool = False
-    """The sponsor is the author of the bucket's policy."""
+    """The request borrows the credentials of the bucket policy's author."""
     guest: Caller | None = None
-    """A sponsored listing shows only directories that this caller may read."""
+    """A listing with borrowed credentials shows only directories that this caller may read."""
     only: int = 0
     """The one inode that the request was authorized for, or `ABSENT`; 0: any."""
 
     @property
     def has_acls(self) -> bool:
-        """Whether grants can be set, and count."""
+        """Whether S3 ACLs are enabled for the bucket."""
         return not self.legacy and self.settings.ownership != ENFORCED
 
     def confirm(self, attr: Attr) -> None:

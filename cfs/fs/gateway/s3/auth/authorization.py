@@ -40,7 +40,7 @@ _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
     "GetObject", "GetObjectAttributes", "GetObjectTagging", "ListBucket", "GetBucketLocation",
 }  # fmt: skip
-"""What `--public` opens: current objects and their listing."""
+"""The actions that `--public` allows: reading and listing current objects."""
 _PERMISSIONS = {
     "GetObject": grants.READ, "GetObjectAttributes": grants.READ,
     "GetObjectAcl": grants.READ_ACP, "PutObjectAcl": grants.WRITE_ACP,
@@ -54,20 +54,20 @@ Refresh = Callable[[s3.Key], Awaitable[s3.Key]]
 
 
 class Visit(NamedTuple):
-    """What a request wants in a bucket."""
+    """The user, action and key of an S3 request, as input to authorization."""
 
     user: s3.Key | None
-    """None: the request is anonymous."""
+    """The requester's access key; None for an anonymous request."""
     key: bytes
     action: str
-    """Empty: each key that the body names is authorized later."""
+    """The policy action; empty if each key in the request body is authorized later."""
     values: Values
-    """What the conditions of policies ask for."""
+    """Looks up the request's value for a policy condition key."""
     writes: bool = False
     version: str = ""
-    """Of the object, if one is named."""
+    """The requested object version id, if any."""
     implied: tuple[str, ...] = ()
-    """Actions that it performs beside its own."""
+    """Additional policy actions that the request performs."""
     expected_owner: str | None = None
 
     @property
@@ -78,7 +78,7 @@ class Visit(NamedTuple):
 
     @property
     def actions(self) -> set[str]:
-        """The actions of which a policy must deny none."""
+        """All policy actions of the request; a Deny on any of them refuses it."""
         plain = {self.action, *self.implied}
         return plain | {self._of_version(action) for action in plain}
 
@@ -99,20 +99,25 @@ class Authorization:
     async def open(self, name: str, access: s3.Access, visit: Visit) -> Admitted:
         """Admit a request to a bucket. Raises NoSuchBucket, AccessDenied."""
         _check_key(name, visit)
-        found = await self._buckets.open(name, access, ITSELF)
-        attr = await self.files.getattr(found.ino)
-        settings = await read_settings(self.files, found.ino)
-        private = grants.XATTR in await self.files.listxattr(found.ino)
+        directory = await self._buckets.open(name, access, ITSELF)
+        attr = await self.files.getattr(directory.ino)
+        settings = await read_settings(self.files, directory.ino)
+        private = grants.XATTR in await self.files.listxattr(directory.ino)
         bucket = Admitted(
-            name, found.ino, visitor_of(visit.user), attr=attr, settings=settings, private=private,
+            name,
+            directory.ino,
+            visitor_of(visit.user),
+            attr=attr,
+            settings=settings,
+            private=private,
             legacy=not (access.private or private or settings.ownership),
-        )  # fmt: skip
+        )
         if visit.expected_owner is not None and uid_of(visit.expected_owner, access) != attr.uid:
             raise S3Error("AccessDenied", f"bucket {name} does not belong to the expected owner")
         if not visit.action:
             return bucket
         admitted = await self._admit(bucket, access, visit)
-        if any(one.path and one.name == name for one in access.buckets):
+        if any(definition.path and definition.name == name for definition in access.buckets):
             # Only a named user passes the directories above the bucket on another's behalf.
             named = _verdict(bucket, access, visit) is Verdict.NAMED
             await self._buckets.open(name, access, (admitted if named else bucket).visitor)
@@ -158,10 +163,10 @@ class _Decision:
             return bucket
         if sponsored := await self._sponsored(published=published):
             return sponsored
-        if may_try and await self._may_fail_by_itself():
+        if may_try and await self._file_system_decides():
             return bucket
         if visit.user is None:
-            message = f"sign the request: bucket {bucket.name} is not for everybody"
+            message = f"bucket {bucket.name} is not public; sign the request"
         else:
             message = f"user {visit.user.user} may not {visit.action} in bucket {bucket.name}"
         raise S3Error("AccessDenied", message)
@@ -179,14 +184,14 @@ class _Decision:
     # --- the caller's own access
 
     async def _suffices(self) -> bool:
-        """Tell whether the caller's own credentials allow the request."""
+        """Return whether the caller's own credentials allow the request."""
         bucket, action = self._bucket, self._visit.action
         try:
             if action in actions.WRITES:
                 await self._check_writable()
                 return not await self._is_ignored(bucket.attr)
             if action in _ON_OBJECT:
-                found = await self._look(bucket)
+                found = await self._lookup(bucket)
                 return found is None or await self._suffices_for(found.attr)
         except FsError as error:
             if error.errno not in {errno.EACCES, errno.EPERM}:
@@ -209,12 +214,12 @@ class _Decision:
 
     async def _check_writable(self) -> None:
         await self._tree.check_writable(self._bucket, self._visit.key or b"key")
-        found = await self._look(self._bucket) if self._visit.key else None
+        found = await self._lookup(self._bucket) if self._visit.key else None
         if found is not None:
             await self._tree.check_removable(self._bucket, self._visit.key, found)
 
-    async def _may_fail_by_itself(self) -> bool:
-        """Tell whether the file system's own checks are enough to decide the request."""
+    async def _file_system_decides(self) -> bool:
+        """Return whether the file system's own permission checks can decide the request."""
         bucket, action = self._bucket, self._visit.action
         if action in _ON_OBJECT or not permits(bucket.attr, self._caller, SEARCH):
             return False
@@ -223,7 +228,7 @@ class _Decision:
         return not bucket.private and action != actions.BYPASS
 
     async def _is_ignored(self, attr: Attr) -> bool:
-        """Tell whether the caller owes the permissions of an inode to a grant that is ignored."""
+        """Return whether the caller's access to an inode rests on an ignored public grant."""
         if self._bucket.has_acls and not self._bucket.settings.block.ignore_acls:
             return False
         public = grants.is_public(await grants.recorded(self._files, attr) or ())
@@ -232,7 +237,7 @@ class _Decision:
     # --- borrowed access
 
     async def _as_guest(self, sponsor: Visitor) -> Admitted | None:
-        """Admit the caller to what a public policy or `--public` opens."""
+        """Authorize the request through a public policy or `--public`; None if not allowed."""
         visit, guest = self._visit, self._caller
         bucket = replace(self._bucket, visitor=sponsor)
         want = READ | SEARCH if visit.action in actions.LISTINGS else SEARCH
@@ -246,20 +251,20 @@ class _Decision:
             return None
         if not await guests.may_reach(self._tree, bucket, visit.key, guest):
             return None
-        found = await self._look(bucket)
+        found = await self._lookup(bucket)
         if found is None:
             return replace(bucket, only=ABSENT)
         is_open = await self._is_open(found.attr, READ)
         return replace(bucket, only=found.attr.ino) if is_open else None
 
     async def _is_open(self, attr: Attr, want: int) -> bool:
-        """Tell whether nothing but an ACL set through S3 keeps a guest from an inode."""
+        """Return whether a guest may access an inode, or is blocked only by an S3 ACL."""
         if permits(attr, self._caller, want):
             return True
         return await grants.recorded(self._files, attr) is not None
 
     async def _by_acl(self) -> Admitted | None:
-        """Admit the caller to what the ACL of the bucket or of the object grants."""
+        """Authorize the request through the bucket or object ACL; None if not allowed."""
         visit = self._visit
         if not self._bucket.has_acls or visit.action not in _PERMISSIONS:
             return None
@@ -283,7 +288,7 @@ class _Decision:
             return None
         if not await guests.may_reach(self._tree, bucket, self._visit.key, self._caller):
             return None
-        found = await self._look(bucket)
+        found = await self._lookup(bucket)
         if found is None:  # only a caller who may list the bucket learns that a key is missing
             lists = grants.allows(await self._grants(bucket.attr), self._uid, grants.READ)
             return replace(bucket, only=ABSENT) if lists else None
@@ -296,10 +301,10 @@ class _Decision:
         return grants.allows(await self._grants(attr), self._uid, permission)
 
     async def _grants(self, attr: Attr) -> Grants:
-        """Return the recorded grants of an inode that the bucket's settings let count."""
-        found = await grants.recorded(self._files, attr) if self._bucket.has_acls else None
+        """Return an inode's recorded S3 grants, except those that the bucket ignores."""
+        recorded = await grants.recorded(self._files, attr) if self._bucket.has_acls else None
         ignored = grants.GROUPS if self._bucket.settings.block.ignore_acls else ()
-        return tuple(grant for grant in found or () if grant.grantee not in ignored)
+        return tuple(grant for grant in recorded or () if grant.grantee not in ignored)
 
     async def _is_published(self) -> bool:
         bucket, visit = self._bucket, self._visit
@@ -322,7 +327,7 @@ class _Decision:
             return visitor_of(await self._authorization.refresh(key))
         return Visitor(attr.uid, attr.gid, Caller(attr.uid, attr.gid))
 
-    async def _look(self, bucket: Admitted) -> Found | None:
+    async def _lookup(self, bucket: Admitted) -> Found | None:
         visit = self._visit
         if not visit.version:
             return await self._tree.look(bucket, visit.key)
@@ -335,52 +340,57 @@ class _Decision:
 
 
 def _check_key(name: str, visit: Visit) -> None:
-    """Hold a key to the buckets that it was granted. Raises AccessDenied."""
+    """Enforce an access key's bucket restrictions. Raises AccessDenied."""
     key = visit.user
     if key is None or not key.grants:
         return
     granted = key.grants.get(name)
     if granted is None or (visit.writes and granted != s3.WRITE):
-        what = "write to" if visit.writes else "read"
-        raise S3Error("AccessDenied", f"key {key.access} may not {what} bucket {name}")
+        operation = "write to" if visit.writes else "read"
+        raise S3Error("AccessDenied", f"key {key.access} may not {operation} bucket {name}")
     if visit.action in actions.ADMINISTRATIVE:
         raise limited_key(key, visit.action)
 
 
-def limited_key(key: s3.Key, what: str) -> S3Error:
+def limited_key(key: s3.Key, operation: str) -> S3Error:
     """Return the error for a limited key that tries to widen access or weaken a protection."""
     return S3Error(
         "AccessDenied",
-        f"key {key.access} is limited to some buckets and may not {what}; use a key that was "
+        f"key {key.access} is limited to some buckets and may not {operation}; use a key that was "
         "made without --read and --write",
     )
 
 
 def _verdict(bucket: Admitted, access: s3.Access, visit: Visit) -> Verdict:
-    """Return how far the bucket's policy allows a request. Raises AccessDenied on a Deny.
+    """Return the bucket policy's verdict on a request. Raises AccessDenied on a Deny.
 
-    The policy of a directory that was renamed or copied speaks of another bucket. What it would
-    deny is not known, so all is denied but mending it.
+    The policy of a renamed or copied directory names another bucket. Its intended denials are
+    unknown, so every request is denied except those that read, replace or delete the policy.
     """
     text, name = bucket.settings.policy, bucket.name
     if not text:
         return Verdict.SILENT
-    who = set() if visit.user is None else names_of(visit.user, access)
+    names = set() if visit.user is None else names_of(visit.user, access)
     try:
         verdicts = {
-            action: policy.judge(text, name, visit.key, action, who, visit.values)
+            action: policy.judge(text, name, visit.key, action, names, visit.values)
             for action in visit.actions
         }
     except S3Error as error:
         if visit.action in actions.ON_POLICY and visit.user is not None:
             return Verdict.SILENT
-        message = f"bucket {name} is shut by its policy ({error}): put another, or delete it"
+        message = (
+            f"bucket {name} is blocked by an invalid policy ({error}); replace or delete the policy"
+        )
         raise S3Error("AccessDenied", message) from None
     denied = sorted(action for action, verdict in verdicts.items() if verdict is Verdict.DENIED)
     if denied:
         message = f"the policy of bucket {name} denies {denied[0]}"
         if visit.action in actions.ON_POLICY:
-            message += f"; root on a mount removes it: setfattr -x {PREFIX.decode()}policy BUCKET"
+            message += (
+                "; to remove the policy, run as root on a mount: setfattr -x "
+                f"{PREFIX.decode()}policy BUCKET"
+            )
         raise S3Error("AccessDenied", message)
     verdict = min(verdicts[action] for action in visit.needed)
     restricted = bucket.settings.block.restrict and policy.is_public(text, name)

@@ -31,12 +31,12 @@ _GRANTEE = re.compile(r'\s*(id|uri|emailaddress)\s*=\s*"?([^"]*?)"?\s*', re.IGNO
 
 
 def asks_for_acl(headers: Iterable[str]) -> bool:
-    """Tell whether one of the headers describes an ACL."""
+    """Return whether any request header specifies an ACL."""
     return any(name == HEADER or name.startswith(GRANT) for name in headers)
 
 
 def shares(headers: Mapping[str, str]) -> bool:
-    """Tell whether the headers grant access to others than the owners of object and bucket."""
+    """Return whether the headers grant access beyond the object and bucket owners."""
     granted = any(name.startswith(GRANT) for name in headers)
     return granted or (headers.get(HEADER) or "private") not in {"private", FOR_BUCKET_OWNER}
 
@@ -79,11 +79,13 @@ def from_document(policy: Tree, access: Access, owner: int) -> Grants:
             raise S3Error(
                 "NotImplemented", f"an ACL cannot change the owner, user {owner}; use chown"
             )
-    found = []
-    for grant in (one for grants in policy.all("AccessControlList") for one in grants.all()):
+    parsed = []
+    for grant in (
+        element for grants in policy.all("AccessControlList") for element in grants.all()
+    ):
         names = [
-            one for grantee in grant.all("Grantee") for one in grantee.all()
-            if one.name != "DisplayName"
+            element for grantee in grant.all("Grantee") for element in grantee.all()
+            if element.name != "DisplayName"
         ]  # fmt: skip
         permission = grant.get("Permission", "").strip()
         if len(names) != 1 or permission not in BITS:
@@ -91,8 +93,8 @@ def from_document(policy: Tree, access: Access, owner: int) -> Grants:
                 "MalformedACLError",
                 f"a grant names one grantee and one of the permissions {', '.join(BITS)}",
             )
-        found.append(Grant(_grantee(names[0].name, names[0].text.strip(), access), permission))
-    return _normalized(found, owner)
+        parsed.append(Grant(_grantee(names[0].name, names[0].text.strip(), access), permission))
+    return _normalized(parsed, owner)
 
 
 def not_supported() -> S3Error:
@@ -104,10 +106,10 @@ def not_supported() -> S3Error:
 
 
 def _split(header: str, text: str) -> tuple[str, str]:
-    found = _GRANTEE.fullmatch(text.strip()) if len(text) <= 1024 else None
-    if found is None:
+    match = _GRANTEE.fullmatch(text.strip()) if len(text) <= 1024 else None
+    if match is None:
         raise S3Error("InvalidArgument", f'{header} lists grantees as id="USER" or uri="GROUP"')
-    return found[1], found[2]
+    return match[1], match[2]
 
 
 def _permission(header: str) -> str:
@@ -124,7 +126,9 @@ def _grantee(kind: str, name: str, access: Access) -> str:
         )
     if kind.lower() == "uri":
         if name not in GROUPS:
-            raise S3Error("InvalidArgument", f"{name} is no group; use {' or '.join(GROUPS)}")
+            raise S3Error(
+                "InvalidArgument", f"{name} is not a known group; use {' or '.join(GROUPS)}"
+            )
         return name
     uid = uid_of(name, access)
     if uid is None:
@@ -136,5 +140,7 @@ def _normalized(grants: list[Grant], owner: int) -> Grants:
     """Name the owner by role, so that the grants survive chown, and drop duplicates."""
     if len(grants) > GRANTS_MAX:
         raise S3Error("InvalidArgument", f"an ACL has at most {GRANTS_MAX} grants")
-    by_role = (one._replace(grantee=OWNER) if one.grantee == str(owner) else one for one in grants)
+    by_role = (
+        grant._replace(grantee=OWNER) if grant.grantee == str(owner) else grant for grant in grants
+    )
     return tuple(dict.fromkeys(by_role))

@@ -1,11 +1,11 @@
-"""Who may upload by a form, and what: the policy in the form, signed by whoever made it.
+"""Verifies the signed POST policy that authorizes an upload from an HTML form.
 
     {"expiration": "2030-01-01T00:00:00Z", "conditions": [
         {"bucket": "photos"}, ["eq", "$acl", "private"], ["starts-with", "$key", "ann/"],
         ["content-length-range", 1, 1048576]]}
 
-Every field has a condition, but for the signature's own, checksums, and `x-ignore-*`.
-One on the key holds with `${filename}` as it stands, or with the file's name in its place.
+Every field needs a condition, except the signature fields, checksums, and `x-ignore-*`.
+A condition on the key may match either before or after `${filename}` is substituted.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from cfs.fs.gateway.s3.auth.signed import ALGORITHM, KeyOf, Signed, known
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.form import Form
 
-_FREE = {"policy", "signature", "x-amz-signature", "awsaccesskeyid", "file"}
-_FREE_PREFIXES = ("x-ignore-", "x-amz-checksum-")
+_EXEMPT = {"policy", "signature", "x-amz-signature", "awsaccesskeyid", "file"}
+_EXEMPT_PREFIXES = ("x-ignore-", "x-amz-checksum-")
 
 
 def verify_form(form: Form, bucket: str, key_of: KeyOf, now_s: float) -> Signed | None:
-    """Check a form's signature and hold it against its policy; None: it has neither.
+    """Verify an upload form's signature and POST policy; return None if it has no policy.
 
     Raises S3Error.
     """
@@ -40,10 +40,10 @@ def verify_form(form: Form, bucket: str, key_of: KeyOf, now_s: float) -> Signed 
     signed = _signed(fields, key_of)
     try:
         policy = _read(fields["policy"])
-        if now_s > _end_s(policy):
+        if now_s > _expiration_s(policy):
             raise S3Error("AccessDenied", "Invalid according to Policy: Policy expired.")
-        _hold(policy, form, {**fields, "bucket": bucket})
-    except RecursionError:  # in reading it, or in quoting a part of it
+        _enforce(policy, form, {**fields, "bucket": bucket})
+    except RecursionError:  # while parsing the policy or quoting part of it
         raise _malformed("it is nested too deeply") from None
     return signed
 
@@ -53,44 +53,49 @@ def _signed(fields: dict[str, str], key_of: KeyOf) -> Signed:
     if "x-amz-signature" in fields:
         access, *scope = fields.get("x-amz-credential", "").split("/")
         if fields.get("x-amz-algorithm") != ALGORITHM or len(scope) != 4:
-            raise S3Error("InvalidRequest", f"x-amz-algorithm is {ALGORITHM}, and the credential "
-                          "ACCESS/DATE/REGION/s3/aws4_request")  # fmt: skip
+            raise S3Error(
+                "InvalidRequest",
+                (
+                    f"x-amz-algorithm must be {ALGORITHM}, and x-amz-credential must be "
+                    "ACCESS/DATE/REGION/s3/aws4_request"
+                ),
+            )
         key = known(key_of, access)
         digest = hmac.new(signing_key(key.secret, *scope[:2]), policy, hashlib.sha256)
-        right, said = digest.hexdigest(), fields["x-amz-signature"]
+        expected, provided = digest.hexdigest(), fields["x-amz-signature"]
     elif "signature" in fields and "awsaccesskeyid" in fields:
         key = known(key_of, fields["awsaccesskeyid"])
         old = hmac.new(key.secret.encode(), policy, hashlib.sha1)
-        right, said = base64.b64encode(old.digest()).decode(), fields["signature"]
+        expected, provided = base64.b64encode(old.digest()).decode(), fields["signature"]
     else:
-        raise S3Error("InvalidArgument", "a form with a policy has a signature, too")
-    if not hmac.compare_digest(right.encode(), said.encode("utf-8", "surrogateescape")):
-        raise S3Error("SignatureDoesNotMatch", "the policy is not the one that was signed",
+        raise S3Error("InvalidArgument", "a form with a policy must also have a signature")
+    if not hmac.compare_digest(expected.encode(), provided.encode("utf-8", "surrogateescape")):
+        raise S3Error("SignatureDoesNotMatch", "the signature does not match the form's policy",
                       AWSAccessKeyId=key.access)  # fmt: skip
     return Signed(key=key)
 
 
 def _read(policy: str) -> dict[str, Any]:
     try:
-        found = json.loads(base64.b64decode(policy, validate=True))
+        document = json.loads(base64.b64decode(policy, validate=True))
     except (binascii.Error, ValueError):
-        raise _malformed("it is no JSON in base64") from None
-    if not isinstance(found, dict) or not isinstance(found.get("conditions"), list):
-        raise _malformed("it lacks its conditions")
-    return found
+        raise _malformed("it is not base64-encoded JSON") from None
+    if not isinstance(document, dict) or not isinstance(document.get("conditions"), list):
+        raise _malformed("it has no list of conditions")
+    return document
 
 
-def _end_s(policy: dict[str, Any]) -> float:
-    said = policy.get("expiration")
-    if isinstance(said, str) and "T" in said:
+def _expiration_s(policy: dict[str, Any]) -> float:
+    expiration = policy.get("expiration")
+    if isinstance(expiration, str) and "T" in expiration:
         with suppress(ValueError):
-            end = datetime.fromisoformat(said)
+            end = datetime.fromisoformat(expiration)
             return (end if end.tzinfo else end.replace(tzinfo=UTC)).timestamp()
-    raise _malformed(f"its expiration is a time as 2030-01-01T00:00:00Z, not {said}")
+    raise _malformed(f"its expiration must be a time like 2030-01-01T00:00:00Z, not {expiration}")
 
 
-def _hold(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None:
-    covered = set(_FREE)
+def _enforce(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None:
+    covered = set(_EXEMPT)
     for condition in policy["conditions"]:
         match condition:
             case ["content-length-range", int(least), int(most)]:
@@ -99,26 +104,26 @@ def _hold(policy: dict[str, Any], form: Form, values: dict[str, str]) -> None:
             case [str(how), str(name), str(wanted)] if how.lower() in {"eq", "starts-with"}:
                 name = name.removeprefix("$").lower()
             case dict() if len(condition) == 1 and isinstance(
-                one := [*condition.values()][-1], str
+                operand := [*condition.values()][-1], str
             ):
-                how, name, wanted = "eq", next(iter(condition)).lower(), one
+                how, name, wanted = "eq", next(iter(condition)).lower(), operand
             case _:
-                raise _malformed(f"{json.dumps(condition)} is no condition")
+                raise _malformed(f"{json.dumps(condition)} is not a valid condition")
         covered.add(name)
         given = {values.get(name, ""), *([form.key] if name == "key" else [])}
         forms = {wanted, re.sub(r"\\(.)", r"\1", wanted)}  # `\$` may stand for a dollar
         holds = str.__eq__ if how.lower() == "eq" else str.startswith
-        if not any(holds(value, one) for value in given for one in forms):
+        if not any(holds(value, operand) for value in given for operand in forms):
             raise S3Error(
                 "AccessDenied",
                 f"Invalid according to Policy: Policy Condition failed: {json.dumps(condition)}",
             )
-    extra = sorted(n for n in values if n not in covered and not n.startswith(_FREE_PREFIXES))
+    extra = sorted(n for n in values if n not in covered and not n.startswith(_EXEMPT_PREFIXES))
     if extra:
         raise S3Error(
             "AccessDenied", f"Invalid according to Policy: Extra input fields: {', '.join(extra)}"
         )
 
 
-def _malformed(why: str) -> S3Error:
-    return S3Error("InvalidPolicyDocument", f"the form's policy cannot be read: {why}")
+def _malformed(reason: str) -> S3Error:
+    return S3Error("InvalidPolicyDocument", f"the form's policy cannot be read: {reason}")

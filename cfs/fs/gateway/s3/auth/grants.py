@@ -40,7 +40,7 @@ ALL_USERS = "http://acs.amazonaws.com/groups/global/AllUsers"
 AUTHENTICATED = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers"
 GROUPS = (ALL_USERS, AUTHENTICATED)
 TRIES = 4
-"""Rounds in which two requests that set one ACL may undo half of each other's work."""
+"""Attempts to set an ACL while concurrent requests overwrite one of its two attributes."""
 
 
 class Grant(NamedTuple):
@@ -64,14 +64,16 @@ _DECODER = msgspec.json.Decoder(_Record)
 
 
 def is_public(grants: Iterable[Grant]) -> bool:
-    """Tell whether a grant is for one of the two groups."""
+    """Return whether any grant is for the AllUsers or AuthenticatedUsers group."""
     return any(grant.grantee in GROUPS for grant in grants)
 
 
 def allows(grants: Iterable[Grant], uid: int | None, permission: str) -> bool:
-    """Tell whether the grants give a permission to a user; None is an anonymous caller."""
+    """Return whether the grants give a user a permission; None is an anonymous caller."""
     names = {ALL_USERS} if uid is None else {*GROUPS, str(uid)}
-    return any(one.grantee in names and one.permission in {permission, FULL} for one in grants)
+    return any(
+        grant.grantee in names and grant.permission in {permission, FULL} for grant in grants
+    )
 
 
 async def recorded(files: Files, attr: Attr) -> Grants | None:

@@ -18,47 +18,53 @@ from cfs.fs.gateway.s3.objects.walk import LAST
 
 
 async def may_reach(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Tell whether the guest may search every directory between the bucket and a key."""
-    return all(permits(one, guest, SEARCH) for one in await _directories(tree, bucket, key))
+    """Return whether a guest may search every directory between the bucket and a key."""
+    return all(
+        permits(directory, guest, SEARCH) for directory in await _directories(tree, bucket, key)
+    )
 
 
 async def may_write(tree: Tree, bucket: Admitted, key: bytes, guest: Caller) -> bool:
-    """Tell whether a key lies in a directory that the bucket's owner can share with the guest."""
-    found = await _directories(tree, bucket, key)
-    last = found[-1] if found else bucket.attr
+    """Return whether the bucket's owner can lend a guest write access to a key's directory."""
+    directories = await _directories(tree, bucket, key)
+    last = directories[-1] if directories else bucket.attr
     shared = last.uid == bucket.attr.uid or permits(last, guest, WRITE)
     sticky = last.mode & stat.S_ISVTX
-    return shared and not sticky and all(permits(one, guest, SEARCH) for one in found)
+    return (
+        shared
+        and not sticky
+        and all(permits(directory, guest, SEARCH) for directory in directories)
+    )
 
 
-async def page(tree: Tree, lister: Lister, bucket: Admitted, wish: Wish) -> Page:
+async def page(tree: Tree, lister: Lister, bucket: Admitted, query: Wish) -> Page:
     """Return a page of a listing without the keys in directories that the guest may not read."""
     guest = bucket.guest
     if guest is None:
-        return await lister.page(bucket, wish)
-    known: dict[bytes, bytes] = {}
+        return await lister.page(bucket, query)
+    cache: dict[bytes, bytes] = {}
 
     async def closed(key: bytes) -> bytes:
-        """Return the prefix of the outermost closed directory above a key; empty if none."""
+        """Return the prefix of the outermost unreadable directory above a key; empty if none."""
         parent = key[: key.removesuffix(b"/").rfind(b"/") + 1]
-        if parent not in known:
+        if parent not in cache:
             above = await _directories(tree, bucket, parent[: keys.KEY_BYTES_MAX])
-            opens = [permits(one, guest, READ | SEARCH) for one in above]
+            opens = [permits(directory, guest, READ | SEARCH) for directory in above]
             depth = 0 if all(opens) else opens.index(False) + 1
-            known[parent] = b"".join(name + b"/" for name in parent.split(b"/")[:depth])
-        return known[parent]
+            cache[parent] = b"".join(name + b"/" for name in parent.split(b"/")[:depth])
+        return cache[parent]
 
-    shown = Page([], [], b"")
+    visible = Page([], [], b"")
     while True:
-        most = wish.most - len(shown.entries) - len(shown.common)
-        found = await lister.page(bucket, wish._replace(most=most))
-        shown.entries.extend([entry for entry in found.entries if not await closed(entry.key)])
-        shown.common.extend([prefix for prefix in found.common if not await closed(prefix)])
-        hidden = await closed(found.last)
+        most = query.most - len(visible.entries) - len(visible.common)
+        batch = await lister.page(bucket, query._replace(most=most))
+        visible.entries.extend([entry for entry in batch.entries if not await closed(entry.key)])
+        visible.common.extend([prefix for prefix in batch.common if not await closed(prefix)])
+        hidden = await closed(batch.last)
         if not hidden:
-            return shown._replace(last=found.last)
-        # The continuation token would reveal a hidden key, so the page goes on behind them.
-        wish = wish._replace(after=hidden + LAST, going_on=True)
+            return visible._replace(last=batch.last)
+        # The continuation token would reveal a hidden key, so the page continues past them.
+        query = query._replace(after=hidden + LAST, going_on=True)
 
 
 async def _directories(tree: Tree, bucket: Admitted, key: bytes) -> list[Attr]:

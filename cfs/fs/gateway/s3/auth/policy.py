@@ -1,4 +1,4 @@
-"""Bucket policies: who may do what beside, or less than, the files' own permissions.
+"""Bucket policies, which extend or restrict the access that file permissions give.
 
 This module parses and evaluates them; `authorization` acts on the verdict, and `policy_checks`
 refuses a new policy that cannot be evaluated. Principals are uids, user names or access keys, as
@@ -32,7 +32,7 @@ _ACCOUNT = re.compile(r"arn:aws:iam::([^:]+):root")
 
 
 class Verdict(IntEnum):
-    """What a policy says of a request, from the least access to the most."""
+    """The result of evaluating a bucket policy, ordered from least to most access."""
 
     DENIED = 0
     SILENT = 1
@@ -43,83 +43,95 @@ class Verdict(IntEnum):
 
 
 class Statement(NamedTuple):
-    """A rule; patterns are matched as they stand."""
+    """One parsed statement of a bucket policy."""
 
     allows: bool
     principals: tuple[str, ...]
     actions: tuple[str, ...]
-    """In small letters."""
+    """The statement's action patterns, in lower case."""
     not_actions: bool
     resources: tuple[str, ...]
     not_resources: bool
     conditions: tuple[Condition, ...]
 
-    def fits(self, who: Iterable[str], action: str, resource: str, values: Values) -> bool:
-        """Tell whether it speaks of a request."""
+    def fits(self, names: Iterable[str], action: str, resource: str, values: Values) -> bool:
+        """Return whether the policy statement applies to a request."""
         return (
-            any(one in self.principals for one in who)
-            and any(fits(one, action.lower()) for one in self.actions) != self.not_actions
-            and any(is_like(resource, one, values) for one in self.resources) != self.not_resources
+            any(item in self.principals for item in names)
+            and any(fits(item, action.lower()) for item in self.actions) != self.not_actions
+            and any(is_like(resource, item, values) for item in self.resources)
+            != self.not_resources
             and all(condition.holds(values) for condition in self.conditions)
         )
 
 
 @lru_cache(maxsize=256)
 def parse_policy(text: str, bucket: str) -> tuple[Statement, ...]:
-    """Read a policy. Raises MalformedPolicy."""
+    """Parse a bucket policy. Raises MalformedPolicy."""
     try:
         document = msgspec.json.decode(text.encode())
         statements = document["Statement"]
         if document.get("Version") != LANGUAGE:
             statements = msgspec.json.decode(escaped(text).encode())["Statement"]
     except (*UNREADABLE, KeyError, TypeError, UnicodeError):
-        raise S3Error("MalformedPolicy", "a policy is JSON with a list named Statement") from None
+        raise S3Error(
+            "MalformedPolicy", "a policy must be JSON with a list named Statement"
+        ) from None
     if isinstance(statements, dict):
         statements = [statements]
     if not isinstance(statements, list):
-        raise S3Error("MalformedPolicy", "a policy is JSON with a list named Statement")
-    return tuple(_statement(one, bucket) for one in statements)
+        raise S3Error("MalformedPolicy", "a policy must be JSON with a list named Statement")
+    return tuple(_statement(statement, bucket) for statement in statements)
 
 
-def _statement(said: Any, bucket: str) -> Statement:
-    if not isinstance(said, dict):
-        raise S3Error("MalformedPolicy", "a statement is a JSON object")
-    unknown = sorted(set(said) - _KNOWN)
+def _statement(statement: Any, bucket: str) -> Statement:
+    if not isinstance(statement, dict):
+        raise S3Error("MalformedPolicy", "a statement must be a JSON object")
+    unknown = sorted(set(statement) - _KNOWN)
     if unknown:
-        raise S3Error("MalformedPolicy", f"statements with {unknown[0]} are not carried out here")
-    if said.get("Effect") not in ("Allow", "Deny"):  # no set: a list has no hash
-        raise S3Error("MalformedPolicy", "Effect is Allow or Deny")
-    resources = _texts(said, "Resource", "NotResource")
+        raise S3Error("MalformedPolicy", f"statements with {unknown[0]} are not supported")
+    if statement.get("Effect") not in ("Allow", "Deny"):  # not a set: the value may be unhashable
+        raise S3Error("MalformedPolicy", "Effect must be Allow or Deny")
+    resources = _texts(statement, "Resource", "NotResource")
     for resource in resources:
         name = resource.removeprefix(ARN).partition("/")[0]
         if not resource.startswith(ARN) or not fits(name, bucket):
             raise S3Error("MalformedPolicy", f"{resource} is not in bucket {bucket}")
     return Statement(
-        allows=said["Effect"] == "Allow",
-        principals=_principals(said.get("Principal")),
-        actions=tuple(text.lower() for text in _texts(said, "Action", "NotAction")),
-        not_actions="NotAction" in said,
+        allows=statement["Effect"] == "Allow",
+        principals=_principals(statement.get("Principal")),
+        actions=tuple(text.lower() for text in _texts(statement, "Action", "NotAction")),
+        not_actions="NotAction" in statement,
         resources=tuple(resources),
-        not_resources="NotResource" in said,
-        conditions=read_conditions(said.get("Condition", {})),
+        not_resources="NotResource" in statement,
+        conditions=read_conditions(statement.get("Condition", {})),
     )
 
 
-def _texts(said: dict[str, Any], *names: str) -> list[str]:
-    found = [said[name] for name in names if name in said]
-    texts = [found[0]] if found and isinstance(found[0], str) else found[0] if found else []
+def _texts(statement: dict[str, Any], *names: str) -> list[str]:
+    values = [statement[name] for name in names if name in statement]
+    texts = [values[0]] if values and isinstance(values[0], str) else values[0] if values else []
     if not isinstance(texts, Iterable):
         texts = []
-    if len(found) != 1 or not texts or not all(isinstance(text, str) for text in texts):
-        raise S3Error("MalformedPolicy", f"a statement has one {' or '.join(names)}, with texts")
+    if len(values) != 1 or not texts or not all(isinstance(text, str) for text in texts):
+        raise S3Error(
+            "MalformedPolicy",
+            f"a statement must have exactly one {' or '.join(names)}, containing strings",
+        )
     return list(texts)
 
 
-def _principals(said: Any) -> tuple[str, ...]:
-    values = [said.get(kind, []) for kind in PRINCIPAL_KINDS] if isinstance(said, dict) else [said]
-    texts = [text for one in values for text in (one if isinstance(one, list) else [one])]
-    if said == {} or not all(isinstance(text, str) for text in texts):
-        raise S3Error("MalformedPolicy", 'Principal is "*" or {"AWS": [...]} with users or keys')
+def _principals(principal: Any) -> tuple[str, ...]:
+    values = (
+        [principal.get(kind, []) for kind in PRINCIPAL_KINDS]
+        if isinstance(principal, dict)
+        else [principal]
+    )
+    texts = [text for value in values for text in (value if isinstance(value, list) else [value])]
+    if principal == {} or not all(isinstance(text, str) for text in texts):
+        raise S3Error(
+            "MalformedPolicy", 'Principal must be "*" or {"AWS": [...]} with users or keys'
+        )
     return tuple(map(principal_name, texts))
 
 
@@ -130,18 +142,18 @@ def principal_name(text: str) -> str:
 
 
 def judge(
-    policy: str, bucket: str, key: bytes, action: str, who: set[str], values: Values
+    policy: str, bucket: str, key: bytes, action: str, names: set[str], values: Values
 ) -> Verdict:
-    """Evaluate a policy for a caller with the names `who`. Raises MalformedPolicy."""
+    """Evaluate a bucket policy for a caller's principal names. Raises MalformedPolicy."""
     text = key.decode("utf-8", "replace")
     resource = f"{ARN}{bucket}/{text}" if key else f"{ARN}{bucket}"
     statements = parse_policy(policy, bucket)
-    fitting = [s for s in statements if s.fits(("*", *who), f"s3:{action}", resource, values)]
-    if any(not statement.allows for statement in fitting):
+    matching = [s for s in statements if s.fits(("*", *names), f"s3:{action}", resource, values)]
+    if any(not statement.allows for statement in matching):
         return Verdict.DENIED
-    if any(who.intersection(statement.principals) - {"*"} for statement in fitting):
+    if any(names.intersection(statement.principals) - {"*"} for statement in matching):
         return Verdict.NAMED
-    return Verdict.EVERYBODY if fitting else Verdict.SILENT
+    return Verdict.EVERYBODY if matching else Verdict.SILENT
 
 
 def signed(policy: str, uid: int) -> PolicyAuthor:
@@ -156,11 +168,11 @@ def author_of(settings: Settings) -> int | None:
 
 
 def is_public(policy: str, bucket: str) -> bool:
-    """Tell whether a policy lets everybody do something."""
+    """Return whether a bucket policy grants any public access."""
     statements = parse_policy(policy, bucket) if policy else ()
     return any(
-        one.allows
-        and "*" in one.principals
-        and not any(condition.keeps_to_networks for condition in one.conditions)
-        for one in statements
+        statement.allows
+        and "*" in statement.principals
+        and not any(condition.keeps_to_networks for condition in statement.conditions)
+        for statement in statements
     )

@@ -39,24 +39,24 @@ def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> No
     try:
         document = json.loads(text, object_pairs_hook=_without_repeats)
     except (ValueError, RecursionError):
-        raise _malformed("a policy is JSON with a list named Statement") from None
+        raise _malformed("a policy must be JSON with a list named Statement") from None
     unknown = sorted(set(document) - {"Version", "Id", "Statement"})
     if unknown:
         raise _malformed(f"the policy element {unknown[0]} is not supported")
     if document.get("Version", LANGUAGE) not in _VERSIONS:
-        raise _malformed(f"Version is {' or '.join(_VERSIONS)}")
+        raise _malformed(f"Version must be {' or '.join(_VERSIONS)}")
     written = document["Statement"]
-    for one in written if isinstance(written, list) else [written]:
-        _check_principal(one["Principal"], access, by_root=by_root)
-        if not all(one.get("Condition", {}).values()):
+    for raw in written if isinstance(written, list) else [written]:
+        _check_principal(raw["Principal"], access, by_root=by_root)
+        if not all(raw.get("Condition", {}).values()):
             raise _malformed("a condition operator needs at least one key")
     for statement in statements:
         _check_actions(statement)
         for condition in statement.conditions:
             condition.check()
-        compared = (said for condition in statement.conditions for said in condition.said)
-        for said in (*statement.resources, *compared):
-            check_variables(said)
+        compared = (operand for condition in statement.conditions for operand in condition.said)
+        for operand in (*statement.resources, *compared):
+            check_variables(operand)
 
 
 def _check_principal(principal: Any, access: Access, *, by_root: bool) -> None:
@@ -67,11 +67,11 @@ def _check_principal(principal: Any, access: Access, *, by_root: bool) -> None:
             raise _malformed(f"a principal lists users under {' or '.join(PRINCIPAL_KINDS)}")
         for text in texts:
             if not _PRINCIPAL.fullmatch(text):
-                raise _malformed(f"the principal {text} is no user, uid or access key")
+                raise _malformed(f"the principal {text} is not a user, uid or access key")
             name = principal_name(text)
-            known = name == "*" or uid_of(name, access) is not None
-            known = known or any(key.access == name for key in access.keys)
-            if not known and not (by_root and name == text):
+            exists = name == "*" or uid_of(name, access) is not None
+            exists = exists or any(key.access == name for key in access.keys)
+            if not exists and not (by_root and name == text):
                 raise _malformed(
                     f"the principal {text} has no access key; name the user by uid, or see "
                     "'cfs s3 key list'"
@@ -87,7 +87,7 @@ def _check_actions(statement: Statement) -> None:
         on_objects = any(fits(pattern, action) for action in _ON_OBJECTS)
         on_buckets = any(fits(pattern, action) for action in _ON_BUCKETS)
         if not (on_objects or on_buckets):
-            raise _malformed(f"{pattern} is no action on a bucket or an object, like s3:GetObject")
+            raise _malformed(f"{pattern} is not a bucket or object action, such as s3:GetObject")
         applies = applies or (on_objects and objects) or (on_buckets and itself)
     if not applies:
         raise _malformed(
@@ -97,12 +97,12 @@ def _check_actions(statement: Statement) -> None:
 
 
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    members: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
+        if name in members:
             raise _malformed(f"{name} occurs twice in one JSON object; merge the two")
-        found[name] = value
-    return found
+        members[name] = value
+    return members
 
 
 def _malformed(message: str) -> S3Error:

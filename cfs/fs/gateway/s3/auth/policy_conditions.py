@@ -1,11 +1,11 @@
-"""Conditions of bucket policies: what must be so of a request for a statement to speak of it.
+"""Parses and evaluates the conditions of bucket policy statements.
 
     "Condition": {
         "IpAddress": {"aws:SourceIp": "10.0.0.0/8"}, "Bool": {"aws:SecureTransport": true}}
 
-All conditions of a statement must hold, and of the values of one any. What a request does not have
-is equal to nothing; with `IfExists` behind the operator's name it does not count. Names that are
-not known here are refused when a policy is put, so none is ever ignored.
+A statement applies if all its conditions hold, and a condition holds if any of its values matches.
+A key that the request lacks equals no value; with the operator suffix `IfExists`, the condition
+then holds. Unknown operators and keys are refused when a policy is stored, so none is ever ignored.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from cfs.fs.gateway.s3.protocol.request import Ask
 from cfs.fs.gateway.s3.protocol.wildcards import fits
 
 Values = Callable[[str], str | None]
-"""Gives what a request has by a name; None: nothing."""
+"""Callback that returns a request's value for a condition key, or None if absent."""
 Holds = Callable[[str, str], bool]
-"""Compares what a request has with what a condition says."""
+"""Compares a request's value with an operand of a policy condition."""
 
 _HEADERS = {"aws:referer": "referer", "aws:useragent": "user-agent"}
 _QUERY = {
@@ -39,11 +39,11 @@ _SENT = re.compile(
     r"|storage-class)"
 )
 _PREFIX_MIN = {4: 8, 6: 32}
-"""By version of IP: the widest network that is not the public."""
+"""By IP version: the shortest network prefix that does not count as public."""
 
 
 def value_of(ask: Ask, name: str) -> str | None:
-    """Give what a request has by the name of a condition's key, in small letters."""
+    """Return a request's value for a lower-case policy condition key."""
     if name == "s3:versionid":
         return ask.query.get("versionId") or None
     if name in _QUERY:  # a parameter that the operation does not apply must not meet a condition
@@ -54,33 +54,33 @@ def value_of(ask: Ask, name: str) -> str | None:
         return ask.request.peer
     if name == USER:
         return None if ask.user is None else ask.user.user
-    found = ask.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
-    if found is not None and name == "s3:x-amz-copy-source":
-        return unquote(found).removeprefix("/")
-    return found
+    value = ask.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
+    if value is not None and name == "s3:x-amz-copy-source":
+        return unquote(value).removeprefix("/")
+    return value
 
 
-def is_like(has: str, said: str, values: Values) -> bool:
-    """Tell whether a text fits a pattern with wildcards and variables."""
-    pattern = fill(said, values(USER), literal)
-    return pattern is not None and _fits_filled(has, pattern)
+def is_like(actual: str, operand: str, values: Values) -> bool:
+    """Return whether a string matches a pattern with wildcards and policy variables."""
+    pattern = fill(operand, values(USER), literal)
+    return pattern is not None and _fits_filled(actual, pattern)
 
 
-def _fits_filled(has: str, pattern: str) -> bool:
-    return fits(pattern, literal(has))
+def _fits_filled(actual: str, pattern: str) -> bool:
+    return fits(pattern, literal(actual))
 
 
-def _is_in(has: str, said: str) -> bool:
+def _is_in(actual: str, operand: str) -> bool:
     try:
-        return ip_address(has) in ip_network(said, strict=False)
+        return ip_address(actual) in ip_network(operand, strict=False)
     except ValueError:
         return False
 
 
 def _by_number(compare: Callable[[float, float], bool]) -> Holds:
-    def holds(has: str, said: str) -> bool:
+    def holds(actual: str, operand: str) -> bool:
         try:
-            return compare(float(has), float(said))
+            return compare(float(actual), float(operand))
         except ValueError:
             return False
 
@@ -106,20 +106,20 @@ _NEGATED = {
 _KEY_OF_KIND = {
     "bool": "aws:securetransport", "ipaddress": "aws:sourceip", "numeric": "s3:max-keys",
 }  # fmt: skip
-"""The one key that has a value of each type other than text."""
+"""The only condition key supported for each non-string operator type."""
 
 
 class Condition(NamedTuple):
-    """One operator with one key."""
+    """A bucket policy condition: one operator applied to one key."""
 
     key: str
     said: tuple[str, ...]
     compare: Holds | None
-    """None: `said` is whether the request has nothing by that name."""
+    """The comparison function; None for the Null operator, which tests for absence."""
     negated: bool
     if_exists: bool
     operator: str
-    """In small letters, without its negation and `IfExists`."""
+    """The operator name in lower case, without negation or `IfExists`."""
 
     def check(self) -> None:
         """Refuse a comparison that no request could meet. Raises MalformedPolicy."""
@@ -131,9 +131,9 @@ class Condition(NamedTuple):
         elif not self.said:
             problem = "it needs at least one value"
         elif kind in {"bool", "null"} and not {s.lower() for s in self.said} <= {"true", "false"}:
-            problem = "its value is true or false"
+            problem = "its value must be true or false"
         elif kind == "numeric" and not all(map(_is_number, self.said)):
-            problem = "its value is a number"
+            problem = "its value must be a number"
         elif self.key == "aws:sourceip" and kind != "ipaddress" and "/" in "".join(self.said):
             problem = "networks are compared by IpAddress and NotIpAddress"
         else:
@@ -141,32 +141,34 @@ class Condition(NamedTuple):
         raise S3Error("MalformedPolicy", f"the condition on {self.key} cannot hold: {problem}")
 
     def holds(self, values: Values) -> bool:
-        """Tell whether it is so of a request."""
-        has = values(self.key)
+        """Return whether a request satisfies the policy condition."""
+        actual = values(self.key)
         if self.compare is None:
-            return str(has is None).lower() in map(str.lower, self.said)
-        if has is None:
+            return str(actual is None).lower() in map(str.lower, self.said)
+        if actual is None:
             return self.if_exists or self.negated
         quote = literal if self.compare is _fits_filled else str
-        filled = (fill(said, values(USER), quote) for said in self.said)
-        return any(one is not None and self.compare(has, one) for one in filled) != self.negated
+        filled = (fill(operand, values(USER), quote) for operand in self.said)
+        return (
+            any(item is not None and self.compare(actual, item) for item in filled) != self.negated
+        )
 
     @property
     def keeps_to_networks(self) -> bool:
-        """Whether it holds in some networks only, none so wide that AWS calls it public."""
+        """Whether the condition limits source addresses to networks that AWS deems non-public."""
         if self.key != "aws:sourceip" or self.compare is not _is_in or self.negated:
             return False
-        networks = (ip_network(said, strict=False) for said in self.said)
-        return all(one.prefixlen >= _PREFIX_MIN[one.version] for one in networks)
+        networks = (ip_network(operand, strict=False) for operand in self.said)
+        return all(item.prefixlen >= _PREFIX_MIN[item.version] for item in networks)
 
 
-def read_conditions(said: Any) -> tuple[Condition, ...]:
+def read_conditions(block: Any) -> tuple[Condition, ...]:
     """Read the conditions of a statement. Raises MalformedPolicy."""
-    if not isinstance(said, dict) or not all(isinstance(one, dict) for one in said.values()):
-        raise S3Error("MalformedPolicy", 'Condition is {"OPERATOR": {"KEY": VALUE}}')
+    if not isinstance(block, dict) or not all(isinstance(item, dict) for item in block.values()):
+        raise S3Error("MalformedPolicy", 'Condition must be {"OPERATOR": {"KEY": VALUE}}')
     return tuple(
         _condition(operator, key, value)
-        for operator, keys in said.items()
+        for operator, keys in block.items()
         for key, value in keys.items()
     )
 
@@ -177,11 +179,11 @@ def _condition(operator: str, key: str, value: Any) -> Condition:
     name = name.removesuffix("ifexists")
     plain = _NEGATED.get(name, name)
     if plain not in _OPERATORS and plain != "null":
-        raise S3Error("MalformedPolicy", f"conditions with {operator} are not carried out here")
+        raise S3Error("MalformedPolicy", f"conditions with {operator} are not supported")
     key = key.lower()
     if not (key in _HEADERS or key in _QUERY or key in _OTHERS or _SENT.fullmatch(key)):
-        raise S3Error("MalformedPolicy", f"conditions on {key} are not carried out here")
-    texts = tuple(_text(one) for one in (value if isinstance(value, list) else [value]))
+        raise S3Error("MalformedPolicy", f"conditions on {key} are not supported")
+    texts = tuple(_text(item) for item in (value if isinstance(value, list) else [value]))
     if plain == "ipaddress":
         for text in texts:
             _check_network(text)
@@ -193,7 +195,7 @@ def _text(value: Any) -> str:
         return str(value).lower()
     if isinstance(value, str | int | float):
         return str(value)
-    raise S3Error("MalformedPolicy", "a condition compares with texts, numbers, true or false")
+    raise S3Error("MalformedPolicy", "a condition value must be a string, a number or a boolean")
 
 
 def _is_number(text: str) -> bool:
@@ -207,4 +209,4 @@ def _check_network(text: str) -> None:
     try:
         ip_network(text, strict=False)
     except ValueError:
-        raise S3Error("MalformedPolicy", f"{text} is no address or network") from None
+        raise S3Error("MalformedPolicy", f"{text} is not an IP address or network") from None

@@ -1,10 +1,10 @@
-"""Variables in the resources of a policy and in what its conditions compare with.
+"""Substitutes variables in the resources and condition values of a bucket policy.
 
     ${aws:username}   ${aws:username, 'guest'}   ${*}   ${?}   ${$}
 
-What is filled in is never a wildcard. A text with a variable that has no value fits nothing, as in
-AWS ("IAM policy elements: Variables and tags"). Other variables are refused when a policy is put;
-in one that is stored they have no value.
+A substituted value is never a wildcard. A string with an unset variable matches nothing, as in AWS
+("IAM policy elements: Variables and tags"). Other variables are refused in a new policy, and are
+unset in a stored one.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ _VARIABLE = re.compile(
 )
 
 
-def fill(said: str, user: str | None, quote: Callable[[str], str] = str) -> str | None:
-    """Give a text with its variables replaced, each through `quote`; None: one has no value."""
+def fill(template: str, user: str | None, quote: Callable[[str], str] = str) -> str | None:
+    """Substitute policy variables, passing each value through `quote`; None if one is unset."""
     pieces, at = [], 0
-    for found in _VARIABLE.finditer(said):
-        value = (user or found["default"]) if found["user"] else found["sign"]
+    for match in _VARIABLE.finditer(template):
+        value = (user or match["default"]) if match["user"] else match["sign"]
         if value is None:
             return None
-        pieces += [said[at : found.start()], quote(value)]
-        at = found.end()
-    return "".join([*pieces, said[at:]])
+        pieces += [template[at : match.start()], quote(value)]
+        at = match.end()
+    return "".join([*pieces, template[at:]])
 
 
 def literal(text: str) -> str:
-    """Give `*` and `?` as characters that are no wildcards, and that no key or header has.
+    """Replace `*` and `?` with non-wildcard placeholders that no key or header contains.
 
-    For what is filled into a pattern, and for the text that is held against it.
+    Apply this both to values substituted into a pattern and to the string matched against it.
     """
     return text.replace("*", "\ud800").replace("?", "\ud801")
 
 
 def escaped(text: str) -> str:
-    """Give a text in which nothing is a variable."""
+    """Escape a string so that no part of it is read as a policy variable."""
     return text.replace("${", "${$}{")
 
 
-def check_variables(said: str) -> None:
+def check_variables(template: str) -> None:
     """Refuse variables that never have a value. Raises MalformedPolicy."""
-    if fill(said, "somebody") is None:
-        raise S3Error("MalformedPolicy", f"{said} has a variable other than ${{{USER}}}")
+    if fill(template, "user") is None:
+        raise S3Error("MalformedPolicy", f"{template} has a variable other than ${{{USER}}}")

@@ -24,7 +24,7 @@ _NAME_BYTES_MAX = 200
 
 
 async def is_published(files: Files, access: Access, name: str, ino: int) -> bool:
-    """Tell whether an administrator has made this directory public under this name."""
+    """Return whether an administrator has published this directory under this bucket name."""
     if not any(bucket.public and bucket.name == name for bucket in access.buckets):
         return False
     return await files.find_xattr(ROOT_INO, _attribute(name)) in {None, b"%d" % ino}
@@ -37,7 +37,7 @@ async def bind(files: Files, name: str, ino: int) -> None:
 
 
 async def unbind_others(files: Files, names: Iterable[str]) -> None:
-    """Forget the directories of all buckets except those named."""
+    """Remove the publication records of all buckets except those named."""
     kept = set(map(_attribute, names))
     for attribute in await files.listxattr(ROOT_INO):
         if attribute.startswith(_PREFIX) and attribute not in kept:

@@ -1,9 +1,9 @@
-"""AWS Signature Version 4: who sent a request, and that nobody changed it.
+"""Verifies AWS Signature Version 4, which authenticates a request and its contents.
 
-A signature stands in the `Authorization` header or, in a presigned address, in the query. It covers
-the method, the path, the query, the headers it names, and the digest that `x-amz-content-sha256`
-gives for the body (`payload` checks that the body has it). What is signed is the request as it
-means, not as it was written: paths and queries are decoded and encoded again in one way.
+The signature is in the `Authorization` header or, for a presigned URL, in the query. It covers the
+method, the path, the query, the headers that it lists, and the body digest in
+`x-amz-content-sha256` (which `payload` verifies). The canonical request is signed, not the raw one:
+paths and queries are decoded and then encoded in a standard way.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ EXPIRES_S_MAX = 7 * 86_400
 _UNRESERVED = "-_.~"
 _STAMP = re.compile(r"\d{8}T\d{6}Z")
 _PLAIN = re.compile(r"[-_.~0-9A-Za-z]*")
-"""Is the same encoded and decoded, as most of a query is."""
+"""Matches strings that percent-encoding leaves unchanged, the common case in a query."""
 _GAPS = re.compile(" +")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Claim:
-    """What a request says of its signature."""
+    """The signature fields of a request, before verification."""
 
     credential: str
     signed_headers: str
@@ -45,7 +45,7 @@ class _Claim:
 
 
 def parse_query(query: str) -> Query:
-    """Give names and values; bytes that are not UTF-8 as surrogates."""
+    """Decode a query string into name-value pairs; invalid UTF-8 becomes surrogates."""
     pairs = []
     for part in query.split("&") if query else ():
         name, _, value = part.partition("=")
@@ -62,9 +62,9 @@ def _decoded(text: str) -> str:
 def verify(
     request: Request, query: Query, key_of: KeyOf, now_s: float, path: str = ""
 ) -> Signed | None:
-    """Check the signature of a request; None when it has none. Raises S3Error.
+    """Verify a request's signature; return None if it is unsigned. Raises S3Error.
 
-    `path`: as it would be with the bucket in it, if it is not.
+    `path` is the path-style equivalent of a virtual-hosted request's path.
     """
     values = dict(query)
     header = request.headers.get("authorization", "")
@@ -90,14 +90,14 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
     if len(parts) != 4 or parts[2:] != ["s3", "aws4_request"] or parts[0] != claim.stamp[:8]:
         raise S3Error(
             "AuthorizationHeaderMalformed",
-            f"the credential is ACCESS/DATE/REGION/s3/aws4_request, not {claim.credential}",
+            (f"the credential must be ACCESS/DATE/REGION/s3/aws4_request, not {claim.credential}"),
         )
     names = claim.signed_headers.split(";")
     signed = set(names)
-    if len(signed) < len(names):  # each would put its value into what is signed once more
-        raise S3Error("SignatureDoesNotMatch", "SignedHeaders names each header once")
+    if len(signed) < len(names):  # each repeat would add its value to the canonical request again
+        raise S3Error("SignatureDoesNotMatch", "SignedHeaders must not list a header twice")
     if "host" not in signed:
-        raise S3Error("SignatureDoesNotMatch", "the header host is to be signed")
+        raise S3Error("SignatureDoesNotMatch", "the host header must be signed")
     unsigned = [n for n in request.headers if n.startswith("x-amz-") and n not in signed]
     if unsigned:
         raise S3Error("AccessDenied", f"the header {unsigned[0]} is not signed")
@@ -115,16 +115,20 @@ def _check(request: Request, query: Query, claim: _Claim, key_of: KeyOf) -> Sign
     )
     digest = hashlib.sha256(canonical.encode("latin-1")).hexdigest()
     text = f"{ALGORITHM}\n{claim.stamp}\n{scope}\n{digest}"
-    own = signing_key(key.secret, *parts[:2])
-    right = hmac.new(own, text.encode("utf-8", "surrogateescape"), hashlib.sha256).hexdigest()
-    if not hmac.compare_digest(right.encode(), claim.signature.encode()):
+    derived_key = signing_key(key.secret, *parts[:2])
+    expected = hmac.new(
+        derived_key, text.encode("utf-8", "surrogateescape"), hashlib.sha256
+    ).hexdigest()
+    if not hmac.compare_digest(expected.encode(), claim.signature.encode()):
         raise S3Error(
             "SignatureDoesNotMatch",
-            "the signature is not what this request gives: check the secret key, and that no "
-            "proxy changes the path or the header host",
+            ("the signature does not match the request; check the secret key, and that "
+            "no proxy changes the path or the host header"),
             AWSAccessKeyId=access, StringToSign=text, CanonicalRequest=canonical,
         )  # fmt: skip
-    return Signed(key=key, signature=right, signing_key=own, stamp=claim.stamp, scope=scope)
+    return Signed(
+        key=key, signature=expected, signing_key=derived_key, stamp=claim.stamp, scope=scope
+    )
 
 
 def _from_header(header: str, headers: Mapping[str, str]) -> _Claim:
@@ -147,13 +151,13 @@ def _from_header(header: str, headers: Mapping[str, str]) -> _Claim:
             payload=payload,
         )
     except KeyError as error:
-        message = f"the header authorization lacks {error.args[0]}"
+        message = f"the authorization header lacks {error.args[0]}"
         raise S3Error("AuthorizationHeaderMalformed", message) from None
 
 
 def _from_query(values: Mapping[str, str], headers: Mapping[str, str]) -> _Claim:
     if values.get("X-Amz-Algorithm") != ALGORITHM:
-        raise S3Error("AuthorizationQueryParametersError", f"X-Amz-Algorithm is to be {ALGORITHM}")
+        raise S3Error("AuthorizationQueryParametersError", f"X-Amz-Algorithm must be {ALGORITHM}")
     for name in ("Credential", "SignedHeaders", "Signature", "Date", "Expires"):
         if f"X-Amz-{name}" not in values:
             message = f"the query lacks X-Amz-{name}"
@@ -166,7 +170,7 @@ def _from_query(values: Mapping[str, str], headers: Mapping[str, str]) -> _Claim
         payload=values.get("X-Amz-Content-Sha256", headers.get("x-amz-content-sha256", UNSIGNED)),
     )
     if not (claim.signed_headers + claim.signature + claim.payload).isascii():
-        message = "X-Amz-SignedHeaders, X-Amz-Signature and X-Amz-Content-Sha256 are ASCII"
+        message = "X-Amz-SignedHeaders, X-Amz-Signature and X-Amz-Content-Sha256 must be ASCII"
         raise S3Error("AuthorizationQueryParametersError", message)
     return claim
 
@@ -185,28 +189,28 @@ def _check_skew(stamp: str, now_s: float) -> None:
 def _check_expiry(stamp: str, expires: str, now_s: float) -> None:
     valid_s = read_decimal(expires)
     if valid_s is None or not 0 < valid_s <= EXPIRES_S_MAX:
-        message = f"X-Amz-Expires is 1 to {EXPIRES_S_MAX} seconds"
+        message = f"X-Amz-Expires must be between 1 and {EXPIRES_S_MAX} seconds"
         raise S3Error("AuthorizationQueryParametersError", message)
-    begun = _seconds(stamp)
-    if now_s < begun - SKEW_S:
-        raise S3Error("AccessDenied", "the address is not valid yet")
-    if now_s > begun + valid_s:
+    signed_at = _seconds(stamp)
+    if now_s < signed_at - SKEW_S:
+        raise S3Error("AccessDenied", "the presigned URL is not valid yet")
+    if now_s > signed_at + valid_s:
         raise S3Error("AccessDenied", "Request has expired")
 
 
 def _seconds(stamp: str) -> float:
     if not _STAMP.fullmatch(stamp):
-        raise S3Error("AccessDenied", "a signed request has its time in x-amz-date or date")
+        raise S3Error("AccessDenied", "a signed request needs a valid x-amz-date or date header")
     try:
         return datetime.fromisoformat(stamp).timestamp()
     except ValueError:
-        raise S3Error("AccessDenied", f"{stamp} is no time") from None
+        raise S3Error("AccessDenied", f"{stamp} is not a valid timestamp") from None
 
 
 def _stamp_of(date: str) -> str:
-    """Give the header `date` as a stamp, or as it is."""
-    moment = read_http_date(date)
-    return date if moment is None else f"{moment:%Y%m%dT%H%M%SZ}"
+    """Convert a `date` header to a SigV4 timestamp; return it unchanged if it is invalid."""
+    parsed = read_http_date(date)
+    return date if parsed is None else f"{parsed:%Y%m%dT%H%M%SZ}"
 
 
 def _encoded(text: str) -> str:
@@ -217,7 +221,7 @@ def _encoded(text: str) -> str:
 
 @lru_cache(maxsize=1024)
 def signing_key(secret: str, date: str, region: str) -> bytes:
-    """Give what requests of a day are signed with."""
+    """Derive the SigV4 signing key for a date and region."""
     key = b"AWS4" + secret.encode()
     for part in (date, region, "s3", "aws4_request"):
         key = hmac.new(key, part.encode("utf-8", "surrogateescape"), hashlib.sha256).digest()
@@ -227,5 +231,5 @@ def signing_key(secret: str, date: str, region: str) -> bytes:
 def _old_version() -> S3Error:
     return S3Error(
         "InvalidRequest",
-        f"signatures of version 2 are not taken: have the client sign with {ALGORITHM}",
+        f"signature version 2 is not supported; configure the client to use {ALGORITHM}",
     )

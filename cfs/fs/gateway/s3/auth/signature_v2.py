@@ -1,8 +1,8 @@
-"""Presigned addresses of version 2: what aws and boto3 still make where nobody says otherwise.
+"""Verifies Signature Version 2 presigned URLs, which aws and boto3 create by default.
 
-Signed by HMAC-SHA1 are the method, the path, the time at which the address ends, the headers
-`x-amz-` (which may stand in the query), and those words of the query that name an operation or
-change the answer. Requests signed so by a header are refused: any client can do better.
+HMAC-SHA1 covers the method, the path, the expiry time, the `x-amz-` headers (which may be in the
+query), and the query parameters that select an operation or change the response. Version 2 in the
+`Authorization` header is refused, because every client supports version 4.
 """
 
 from __future__ import annotations
@@ -29,40 +29,44 @@ _COVERED = frozenset({
 
 
 def verify(request: Request, query: Query, key_of: KeyOf, now_s: float, path: str) -> Signed:
-    """Check the signature of an address, whose path has the bucket in it. Raises S3Error."""
+    """Verify a version 2 presigned URL; `path` includes the bucket. Raises S3Error."""
     values = dict(query)
-    access, said, expires = (
+    access, provided, expires = (
         values.get(name, "") for name in ("AWSAccessKeyId", "Signature", "Expires")
     )
     end_s = read_decimal(expires)
-    if not said or end_s is None:
-        raise S3Error("AccessDenied", "a presigned address has a Signature and says when it ends")
+    if not provided or end_s is None:
+        raise S3Error(
+            "AccessDenied", "a presigned URL requires the parameters Signature and Expires"
+        )
     if now_s > end_s:
         raise S3Error("AccessDenied", "Request has expired")
     key = known(key_of, access)
     headers = request.headers
-    # Of a name that is there twice, the value that is carried out.
+    # If a name occurs twice, verify the value that takes effect.
     sent = {**{as_header(name.lower()): as_header(v) for name, v in values.items()}, **headers}
-    own = sorted((name, value) for name, value in sent.items() if name.startswith("x-amz-"))
-    words = sorted((name, as_header(value)) for name, value in query if name in _COVERED)
+    amz_headers = sorted((name, value) for name, value in sent.items() if name.startswith("x-amz-"))
+    parameters = sorted((name, as_header(value)) for name, value in query if name in _COVERED)
     resource = path
-    if words:
-        resource += "?" + "&".join(f"{name}={value}" if value else name for name, value in words)
+    if parameters:
+        resource += "?" + "&".join(
+            f"{name}={value}" if value else name for name, value in parameters
+        )
     text = "\n".join(
         (
             request.method,
             headers.get("content-md5", ""),
             headers.get("content-type", ""),
             expires,
-            *(f"{name}:{value.strip(BLANKS)}" for name, value in own),
+            *(f"{name}:{value.strip(BLANKS)}" for name, value in amz_headers),
             resource,
         )
     )
     digest = hmac.new(key.secret.encode(), text.encode("latin-1", "replace"), hashlib.sha1)
-    right = base64.b64encode(digest.digest())
-    if not hmac.compare_digest(right, said.encode("utf-8", "surrogateescape")):
+    expected = base64.b64encode(digest.digest())
+    if not hmac.compare_digest(expected, provided.encode("utf-8", "surrogateescape")):
         raise S3Error(
-            "SignatureDoesNotMatch", "the address is not the one that was signed",
+            "SignatureDoesNotMatch", "the signature does not match the presigned URL",
             AWSAccessKeyId=access, StringToSign=text,
         )  # fmt: skip
     return Signed(key=key)

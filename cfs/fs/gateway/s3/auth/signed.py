@@ -1,4 +1,4 @@
-"""A request that was signed rightly."""
+"""The result of verifying an S3 request's signature."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 ALGORITHM = "AWS4-HMAC-SHA256"
 BLANKS = " \t"
-"""Trimmed off signed headers; not 0x85 and 0xA0, with which letters of UTF-8 end."""
+"""Whitespace trimmed from signed headers; not 0x85 or 0xA0, which occur within UTF-8."""
 KeyOf = Callable[[str], Key | None]
-"""Gives an access key by its public half."""
+"""Callback that looks up an access key by its id."""
 Query = list[tuple[str, str]]
 """Names and values of a query, decoded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Signed:
-    """Who signed, and what it takes to check what follows."""
+    """A verified request's access key, and the state needed to verify its signed chunks."""
 
     key: Key
     signature: str = ""
     signing_key: bytes = b""
     stamp: str = ""
-    """When it was signed, as it says."""
+    """The signing timestamp that the request states."""
     scope: str = ""
 
     def sign(self, kind: str, *lines: str) -> str:
-        """Sign a later part of the request: `kind`, stamp and scope come first."""
+        """Compute the signature of a body chunk or trailer."""
         text = "\n".join((f"{ALGORITHM}-{kind}", self.stamp, self.scope, *lines))
         data = text.encode("utf-8", "surrogateescape")
         return hmac.new(self.signing_key, data, hashlib.sha256).hexdigest()
 
 
 def known(key_of: KeyOf, access: str) -> Key:
-    """Give the key that a request names. Raises InvalidAccessKeyId."""
+    """Return the access key with this id. Raises InvalidAccessKeyId."""
     key = key_of(access)
     if key is None:
         raise S3Error(

@@ -1,1 +1,27 @@
-"""The objects package."""
+"""Stores S3 buckets, objects, versions and multipart uploads in the file system.
+
+buckets       maps bucket names to directories
+bucket_paths  resolves a bucket's path safely
+settings      bucket settings, in extended attributes
+keys          maps object keys to file names
+routes        follows keys through directories with the user's credentials
+folders       marks empty directories as objects or prefixes
+areas         hidden directories for unusual keys, versions and uploads
+relocation    moves files between hidden areas
+migration     the worker that moves each bucket's `.s3` into annexes
+tree          finds, places and removes the files of keys
+metadata      object metadata, in an extended attribute
+reading       reads objects and ranges
+writing       stores objects atomically
+unfinished    temporary names for files and directories under construction
+leftovers     entries that remain in a bucket without objects
+inheritance   the owner, mode and POSIX ACL that a new file inherits
+new_objects   the owner and S3 ACL that a request specifies
+locks         Object Lock
+versions      noncurrent versions and delete markers
+uploads       multipart uploads
+expiry        the worker that applies lifecycle rules
+order         caches sorted directory entries between listing pages
+walk          iterates over keys in order
+listing       builds listing pages
+"""

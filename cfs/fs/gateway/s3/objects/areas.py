@@ -29,28 +29,28 @@ _MODE = 0o700
 
 
 class Area(NamedTuple):
-    """An area that exists."""
+    """An existing hidden directory for unusual keys, versions and multipart uploads."""
 
     place: Place
     attr: Attr
     visitor: Visitor
-    """On whose behalf it is read and changed."""
+    """The identity used to read and modify the hidden area."""
 
     @property
     def is_annex(self) -> bool:
-        """Whether it is an annex, not the `.s3` of a bucket."""
+        """Whether the hidden area is a directory's annex rather than a bucket's legacy `.s3`."""
         return self.place.name == ANNEX
 
 
 class Areas:
-    """Finds, makes and removes areas and the directories in them."""
+    """Finds, creates and removes hidden areas and their subdirectories."""
 
     def __init__(self, routes: Routes) -> None:
         self._routes = routes
         self._files = routes.files
 
     async def on(self, bucket: Bucket, route: Route) -> AsyncIterator[tuple[Area, bytes]]:
-        """Yield the areas on the path of a key, each with the key relative to its directory.
+        """Yield the hidden areas on a key's path, each with the key relative to its directory.
 
         They come in the order in which entries move, so a reader misses none that is moving.
         """
@@ -64,19 +64,19 @@ class Areas:
                     yield annex, route.rest(depth)
 
     async def of(self, bucket: Bucket) -> AsyncIterator[Area]:
-        """Yield the areas of the bucket's own directory, in the same order."""
+        """Yield the hidden areas of a bucket's top directory: `.s3` first, then the annex."""
         if (legacy := await self.legacy(bucket)) is not None:
             yield legacy
         if (annex := await self.annex(bucket.ino)) is not None:
             yield annex
 
     async def annex(self, directory: int) -> Area | None:
-        """Return the annex of a directory, if it has one."""
+        """Return a directory's hidden annex, if it has one."""
         attr = await self._routes.child(directory, ANNEX)
         return None if attr is None else Area(Place(directory, ANNEX), attr, ITSELF)
 
     async def legacy(self, bucket: Bucket) -> Area | None:
-        """Return the `.s3` of a bucket, if it has one that the visitor can use."""
+        """Return a bucket's legacy `.s3` directory, if it exists and the requester may use it."""
         attr = await self._routes.child(bucket.ino, keys.ASIDE)
         if attr is None or not stat.S_ISDIR(attr.mode):
             return None
@@ -94,16 +94,16 @@ class Areas:
         except FsError as error:
             if error.errno != errno.ENOENT:
                 raise
-            return True  # it has just gone, and so holds nothing
+            return True  # it was just removed, so it holds nothing
 
     async def home(self, bucket: Bucket, route: Route) -> tuple[Area, bytes]:
-        """Return the area in which new entries of a key are stored, and the rest of the key."""
+        """Return the hidden area for a key's new entries, and the key relative to that area."""
         if self._files.annexes.available:
             return await self.make(bucket, route.guard.ino), route.rest(len(route.way))
         return await self.make(bucket, bucket.ino), route.rest(0)
 
     async def make(self, bucket: Bucket, directory: int) -> Area:
-        """Return the area for new entries in a directory. Raises AccessDenied, ENOENT."""
+        """Return a directory's hidden area, creating it if needed. Raises AccessDenied, ENOENT."""
         if self._files.annexes.available:
             attr = await self._routes.enter(directory, ANNEX, ITSELF, marked=False)
             return Area(Place(directory, ANNEX), attr, ITSELF)
@@ -126,39 +126,41 @@ class Areas:
             await self._files.setattr(area.attr.ino, mode=_MODE)
 
     async def find(self, area: Area, names: Sequence[bytes]) -> Attr | None:
-        """Return what some names lead to in an area."""
-        found = await self._follow(area, names)
-        return found[-1][1] if len(found) > len(names) else None
+        """Return the attributes of the inode at a path within a hidden area, if any."""
+        steps = await self._follow(area, names)
+        return steps[-1][1] if len(steps) > len(names) else None
 
     async def directory(self, area: Area, names: Sequence[bytes]) -> int | None:
-        """Return the directory that some names lead to in an area."""
+        """Return the inode number of the directory at a path within a hidden area, if any."""
         attr = await self.find(area, names)
         return attr.ino if attr is not None and stat.S_ISDIR(attr.mode) else None
 
     async def _follow(self, area: Area, names: Sequence[bytes]) -> list[tuple[Place, Attr]]:
-        found = [(area.place, area.attr)]
+        steps = [(area.place, area.attr)]
         for name in names:
-            parent = found[-1][1].ino
+            parent = steps[-1][1].ino
             attr = await self._routes.child(parent, name, area.visitor)
             if attr is None:
                 break
-            found.append((Place(parent, name), attr))
-        return found
+            steps.append((Place(parent, name), attr))
+        return steps
 
     async def enter(self, area: Area, names: Sequence[bytes]) -> int:
-        """Return a directory in an area; it and those above are made if missing. Raises ENOENT."""
+        """Return a directory in a hidden area, creating it and its parents. Raises ENOENT."""
         parent = area.attr.ino
         for name in names:
             attr = await self._routes.enter(
                 parent, name, area.visitor, mode=_MODE, marked=not area.is_annex
             )
             if not stat.S_ISDIR(attr.mode):
-                raise S3Error("InternalError", f"{name!r} in {area.place.name!r} is no directory")
+                raise S3Error(
+                    "InternalError", f"{name!r} in {area.place.name!r} is not a directory"
+                )
             parent = attr.ino
         return parent
 
     async def clear(self, area: Area, names: Sequence[bytes]) -> None:
-        """Remove the directories that some names lead through, and the area, if they are empty."""
+        """Remove the empty directories along a path in a hidden area, and the area if empty."""
         routes = self._routes
         for place, _ in reversed(await self._follow(area, names)):
             attr = await routes.child(*place)

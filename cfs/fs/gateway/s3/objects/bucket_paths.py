@@ -33,32 +33,32 @@ class Resolved(NamedTuple):
 
 async def resolve(files: Files, path: str, *, follow: bool = True) -> Resolved | None:
     """Find the directory at a path from the root; None if there is none."""
-    root = here = await files.getattr(ROOT_INO)
+    root = current = await files.getattr(ROOT_INO)
     searched: list[Attr] = []
     names, links = os.fsencode(path).split(b"/")[::-1], 0
     while names:
         name = names.pop()
         if not name:
             continue
-        searched.append(here)
+        searched.append(current)
         try:
-            attr = await files.lookup(here.ino, name)
+            attr = await files.lookup(current.ino, name)
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
                 raise
             return None
         if stat.S_ISDIR(attr.mode):
-            here = attr
+            current = attr
             continue
         links += 1
         if not follow or not stat.S_ISLNK(attr.mode) or links > LINKS_MAX:
             return None
-        if not all(map(_is_roots, searched)):
+        if not all(map(_only_root_can_modify, searched)):
             return None
         names += attr.target.split(b"/")[::-1]
-        here = root if attr.target.startswith(b"/") else here
-    return Resolved(here, searched)
+        current = root if attr.target.startswith(b"/") else current
+    return Resolved(current, searched)
 
 
-def _is_roots(directory: Attr) -> bool:
+def _only_root_can_modify(directory: Attr) -> bool:
     return not directory.uid and not directory.mode & 0o022

@@ -1,8 +1,8 @@
-"""Buckets: which directories they are; `authorization` decides what a request may do in them.
+"""Maps bucket names to directories; `authorization` decides on access to them.
 
-Every directory in the root of the file system is a bucket, as far as its name can be one and the
-user may enter it. Settings of the cluster (`cfs s3 bucket`) give others a name, and let anybody
-read. A key with grants is held to the buckets they name.
+Every top-level directory is a bucket, provided that its name is valid and the user may enter it.
+`cfs s3 bucket` can name other directories as buckets and make buckets public. An access key with
+grants is restricted to the buckets that they name.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from cfs.fs.gateway.s3.objects.settings import Settings, read_settings
 from cfs.fs.gateway.s3.objects.tree import UMASK, Bucket, Visitor
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
-_ASKED = re.compile(r"[A-Za-z0-9._-]{1,255}")
-"""What clients let people ask for."""
+_ADDRESSABLE = re.compile(r"[A-Za-z0-9._-]{1,255}")
+"""Matches the bucket names that S3 clients accept in requests."""
 _NEW = re.compile(r"(?!\d+\.\d+\.\d+\.\d+$)(?!xn--)[a-z0-9](?:[a-z0-9-]|\.(?![.-])){1,61}[a-z0-9]")
-"""What S3 lets a new bucket be called."""
+"""Matches the names that S3 allows for a new bucket."""
 ANYBODY = Visitor(NOBODY, NOBODY, Caller(NOBODY, NOBODY))
 
 
@@ -41,12 +41,12 @@ class Listed(NamedTuple):
 
     @property
     def ino(self) -> int:
-        """Its directory."""
+        """The inode number of the bucket's directory."""
         return self.attr.ino
 
 
 def visitor_of(key: s3.Key | None) -> Visitor:
-    """Give the user that a key acts as; nobody without one."""
+    """Return the identity that an access key acts as, or the anonymous one for None."""
     if key is None:
         return ANYBODY
     caller = Caller(key.uid, key.gid, key.groups) if key.uid else None
@@ -54,13 +54,13 @@ def visitor_of(key: s3.Key | None) -> Visitor:
 
 
 class Buckets:
-    """The buckets of one file system."""
+    """Finds, lists, creates and deletes the S3 buckets of one file system."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
 
     async def open(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket:
-        """Open a bucket for a visitor. Raises NoSuchBucket, EACCES."""
+        """Open a bucket as a given user. Raises NoSuchBucket, EACCES."""
         bucket = await self.open_as(name, access, visitor)
         if bucket is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
@@ -68,68 +68,72 @@ class Buckets:
 
     async def open_as(self, name: str, access: s3.Access, visitor: Visitor) -> Bucket | None:
         """Open a bucket, if it exists; no policy applies. Raises EACCES."""
-        found = await self._resolve(_settings(access, name))
-        if found is None:
+        resolved = await self._resolve(_settings(access, name))
+        if resolved is None:
             return None
-        found.check(visitor.caller)
-        return Bucket(name, found.attr.ino, visitor)
+        resolved.check(visitor.caller)
+        return Bucket(name, resolved.attr.ino, visitor)
 
     async def settings(self, name: str, access: s3.Access) -> Settings:
-        """Give what the owner of a bucket has said; nothing of one that is not there."""
+        """Return a bucket's settings, or the defaults if the bucket does not exist."""
         attr = await self._find(_settings(access, name))
         return Settings() if attr is None else await read_settings(self._files, attr.ino)
 
     async def _find(self, settings: s3.Bucket) -> Attr | None:
-        found = await self._resolve(settings)
-        return None if found is None else found.attr
+        resolved = await self._resolve(settings)
+        return None if resolved is None else resolved.attr
 
     async def _resolve(self, settings: s3.Bucket) -> Resolved | None:
         if settings.path:
             return await resolve(self._files, settings.path)
-        if not _can_be(settings.name):
+        if not _is_bucket_name(settings.name):
             return None
         return await resolve(self._files, settings.name, follow=False)
 
     async def open_to(self, key: s3.Key, access: s3.Access) -> list[Listed]:
-        """List the buckets that a key was granted, or else those that its user may change, by name.
+        """List the buckets granted to a key, or else those its user may write, sorted by name.
 
-        What others merely let him read opens by its name.
+        Buckets that the user can only read are not listed, but are accessible by name.
         """
         caller = visitor_of(key).caller
         want = SEARCH | (READ if key.grants else WRITE)
-        found = await self.all(access, set(key.grants))
-        return [one for one in found if caller is None or permits(one.attr, caller, want)]
+        buckets = await self.all(access, set(key.grants))
+        return [
+            bucket for bucket in buckets if caller is None or permits(bucket.attr, caller, want)
+        ]
 
     async def all(self, access: s3.Access, names: Collection[str] = ()) -> list[Listed]:
-        """List all buckets, or those of some names, by name."""
+        """List all buckets, or only those in `names`, sorted by name."""
         wanted = set(names) or {bucket.name for bucket in access.buckets}
         if not names:
             async for page in self._files.pages(ROOT_INO):
                 directories = (entry for entry in page if stat.S_ISDIR(entry.kind))
                 wanted |= {entry.name.decode("ascii", "replace") for entry in directories}
-        found = []
+        buckets = []
         for name in sorted(wanted):
             attr = await self._find(_settings(access, name))
             if attr is not None:
-                found.append(Listed(name, attr))
-        return found
+                buckets.append(Listed(name, attr))
+        return buckets
 
     async def create(self, name: str, key: s3.Key, access: s3.Access, mode: int) -> bool:
-        """Make a bucket: a directory in the root. False: the user has it. Raises S3Error."""
+        """Create a bucket's directory; return False if the user already has it. Raises S3Error."""
         if not _NEW.fullmatch(name):
             raise S3Error(
                 "InvalidBucketName",
-                "a bucket's name has 3 to 63 small letters, digits, dots and hyphens",
+                "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens",
             )
         settings = _settings(access, name)
         user = visitor_of(key)
-        there = await self._find(settings)
-        if there is not None and user.caller is not None and there.uid != user.uid:
-            raise S3Error("BucketAlreadyExists", f"bucket {name} is there, and another user's")
+        existing = await self._find(settings)
+        if existing is not None and user.caller is not None and existing.uid != user.uid:
+            raise S3Error(
+                "BucketAlreadyExists", f"bucket {name} already exists and belongs to another user"
+            )
         if key.grants and key.grants.get(name) != s3.WRITE:
-            raise S3Error("AccessDenied", f"key {key.access} may not make bucket {name}")
-        if there is not None:
-            return False  # as in us-east-1, which is what `HeadBucket` says
+            raise S3Error("AccessDenied", f"key {key.access} may not create bucket {name}")
+        if existing is not None:
+            return False  # as in us-east-1, the region that `HeadBucket` reports
         try:
             await self._files.mkdir(
                 ROOT_INO, name.encode(), mode, uid=user.uid, gid=user.gid, umask=UMASK,
@@ -140,8 +144,11 @@ class Buckets:
                 raise
             raise S3Error(
                 "AccessDenied",
-                f"user {key.user} may make no directory in the root of the file system; an "
-                f"administrator can: cfs s3 bucket create {name} --user {key.user}",
+                (
+                    f"user {key.user} may not create directories in the file system's root; "
+                    f"ask an administrator to run: cfs s3 bucket create {name} --user "
+                    f"{key.user}"
+                ),
             ) from None
         await self._files.sync_names()
         return True
@@ -149,13 +156,19 @@ class Buckets:
     async def remove(self, bucket: Bucket, access: s3.Access) -> None:
         """Remove an empty bucket. Raises BucketNotEmpty, AccessDenied."""
         if _settings(access, bucket.name).path:
-            raise S3Error("AccessDenied", f"bucket {bucket.name} is one by 'cfs s3 bucket'")
+            raise S3Error(
+                "AccessDenied",
+                (
+                    f"bucket {bucket.name} was defined with 'cfs s3 bucket' and cannot be "
+                    "deleted through S3"
+                ),
+            )
         try:
             await self._files.rmdir(ROOT_INO, bucket.name.encode(), caller=bucket.visitor.caller)
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            raise S3Error("BucketNotEmpty", f"bucket {bucket.name} has objects") from None
+            raise S3Error("BucketNotEmpty", f"bucket {bucket.name} is not empty") from None
         await self._files.sync_names()
 
 
@@ -163,6 +176,6 @@ def _settings(access: s3.Access, name: str) -> s3.Bucket:
     return next((b for b in access.buckets if b.name == name), s3.Bucket(name=name))
 
 
-def _can_be(name: str) -> bool:
-    """Tell whether a directory of this name is a bucket by itself."""
-    return bool(_ASKED.fullmatch(name)) and name[0] != "." and not keys.is_ours(name.encode())
+def _is_bucket_name(name: str) -> bool:
+    """Return whether a top-level directory with this name is automatically a bucket."""
+    return bool(_ADDRESSABLE.fullmatch(name)) and name[0] != "." and not keys.is_ours(name.encode())

@@ -1,11 +1,11 @@
-"""Removes objects and uploads whose time is over by the rules of their bucket (`settings`).
+"""Applies bucket lifecycle rules: deletes expired objects, versions and uploads.
 
-Every gateway looks at all buckets now and then. Whoever finds one that nobody has swept for a day
-notes that he does so now, and sweeps it; two that do it at once do no harm.
+Every gateway polls all buckets. A gateway that finds a bucket unswept for a day records the current
+time and sweeps it. Concurrent sweeps are harmless.
 
-A rule is applied with the credentials of the user who set it, and skips what that user may not
-remove. An object's age counts from its arrival (`notes.arrival_ns`), a noncurrent version's from
-the arrival of the next one.
+A rule runs with the credentials of the user who set it, and skips anything that this user may not
+delete. An object's age counts from its arrival (`metadata.arrival_ns`), and a noncurrent version's
+age from the arrival of its successor.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ ROOT = Visitor(0, 0, None)
 _LOG = structlog.get_logger()
 
 
-class _Young(Exception):
-    """The time of an object is not over."""
+class _NotExpired(Exception):
+    """Raised to skip an object that a lifecycle rule does not expire."""
 
 
 class Expiry:
-    """Looks after the buckets of one file system."""
+    """The background worker that applies the lifecycle rules of all buckets."""
 
     def __init__(
         self, *, tree: Tree, buckets: Buckets, uploads: Uploads, versions: Versions,
@@ -61,7 +61,7 @@ class Expiry:
         self._clock = clock
 
     async def run(self) -> None:
-        """Sweep what is due, for ever."""
+        """Apply lifecycle rules periodically until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
             try:
@@ -70,7 +70,7 @@ class Expiry:
                 _LOG.warning("s3_expiry_failed", error=str(error))
 
     async def look(self) -> None:
-        """Sweep every bucket that has rules and was not swept for a day. Raises the error tree."""
+        """Apply the lifecycle rules of each bucket not swept for a day. Raises CfsError."""
         now_ms = self._clock.time_ns() // 1_000_000
         for listed in await self._buckets.all(self._access.table):
             try:
@@ -100,12 +100,12 @@ class Expiry:
             return 0
         removed = 0
         if rule.uploads_days:
-            removed += await self._end_uploads(bucket, rule, now_ms)
+            removed += await self._abort_uploads(bucket, rule, now_ms)
         if rule.versions_days or rule.markers:
             async for page in self._pages(bucket, rule, versions=True):
                 for key in page.with_history:
                     with _skipping():
-                        removed += await self._forget(bucket, key, rule, now_ms)
+                        removed += await self._expire_versions(bucket, key, rule, now_ms)
         if (rule.days or rule.date_ms) and rule.date_ms <= now_ms:
             removed += await self._remove(bucket, rule, now_ms)
         return removed
@@ -114,8 +114,8 @@ class Expiry:
         """Return the user who set a rule; for a rule of an earlier release, the bucket's owner."""
         author = rule.author
         if author is None:
-            known = (key for key in self._access.table.keys if key.uid == directory.uid)
-            credentials = (Caller(key.uid, key.gid, key.groups) for key in known)
+            owner_keys = (key for key in self._access.table.keys if key.uid == directory.uid)
+            credentials = (Caller(key.uid, key.gid, key.groups) for key in owner_keys)
             author = next(credentials, Caller(directory.uid, NOBODY))
         return Visitor(author.uid, author.gid, author if author.uid else None)
 
@@ -123,23 +123,23 @@ class Expiry:
         self, bucket: Bucket, rule: ExpiryRule, *, versions: bool = False
     ) -> AsyncIterator[Page]:
         lister = Lister(self._tree)
-        wish = Wish(prefix=rule.prefix.encode(), going_on=True, versions=versions)
+        query = Wish(prefix=rule.prefix.encode(), going_on=True, versions=versions)
         while True:
-            page = await lister.page(bucket, wish)
+            page = await lister.page(bucket, query)
             yield page
             if not page.last:
                 return
-            wish = wish._replace(after=page.last)
+            query = query._replace(after=page.last)
 
     async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
         async def check(key: bytes, found: Found | Entry) -> None:
             attr = found.attr
             if not stat.S_ISREG(attr.mode):
-                raise _Young
+                raise _NotExpired
             notes = await read_notes(self._files, attr)
             age_ms = now_ms - arrival_ns(attr, notes, bucket.name, key) // 1_000_000
-            if (rule.days and age_ms < rule.days * DAY_MS) or not _fits(attr, notes, rule):
-                raise _Young
+            if (rule.days and age_ms < rule.days * DAY_MS) or not _matches(attr, notes, rule):
+                raise _NotExpired
 
         removed = 0
         async for page in self._pages(bucket, rule):
@@ -149,20 +149,23 @@ class Expiry:
                 with _skipping():
                     await check(entry.key, entry)
                     if await self._tree.look(bucket, entry.key) is not None:
-                        # checked again: the object may be another than was listed
+                        # check again: the object may have been replaced since it was listed
                         await self._versions.remove(bucket, entry.key, partial(check, entry.key))
                         removed += 1
         return removed
 
-    async def _forget(self, bucket: Bucket, key: bytes, rule: ExpiryRule, now_ms: int) -> int:
-        """Remove the versions of a key that were replaced long ago.
+    async def _expire_versions(
+        self, bucket: Bucket, key: bytes, rule: ExpiryRule, now_ms: int
+    ) -> int:
+        """Delete a key's expired noncurrent versions; return how many were deleted.
 
-        The marker of an object that is removed is no older version. It goes when it is the last.
+        A current delete marker is not a noncurrent version. It expires only when no other version
+        remains.
         """
 
-        async def check(found: Found) -> None:  # one that came back is young again
+        async def check(found: Found) -> None:  # a version that became current again is kept
             if not found.older:
-                raise _Young
+                raise _NotExpired
 
         found = await self._tree.look(bucket, key)
         versions = await self._versions.of(bucket, key, found.attr.ino if found else 0)
@@ -176,44 +179,44 @@ class Expiry:
             )
         else:  # a program removed the object at an unknown time, unless there is a marker
             since_ns = versions[0].attr.btime_ns if removed else now_ms * 1_000_000
-        gone = 0
+        deleted = 0
         for number, version in enumerate(older if rule.versions_days else ()):
-            is_over = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
+            expired = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
             since_ns = min(since_ns, arrival_ns(version.attr, version.notes, bucket.name, key))
             if (
-                is_over
+                expired
                 and number >= rule.versions_kept
-                and _fits(version.attr, version.notes, rule)
+                and _matches(version.attr, version.notes, rule)
             ):
                 with _skipping():
                     await self._versions.remove_version(bucket, key, version.id, check)
-                    gone += 1
-        if rule.markers and removed and gone == len(older):
+                    deleted += 1
+        if rule.markers and removed and deleted == len(older):
             await self._versions.remove_version(bucket, key, versions[0].id)
-            gone += 1
-        return gone
+            deleted += 1
+        return deleted
 
-    async def _end_uploads(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
-        ended = 0
+    async def _abort_uploads(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
+        aborted = 0
         for upload in await self._uploads.all(bucket):
             age_ms = now_ms - upload.directory.btime_ns // 1_000_000
             prefix = rule.prefix.encode()
             if upload.key.startswith(prefix) and age_ms >= rule.uploads_days * DAY_MS:
                 with _skipping():
                     await self._uploads.abort(bucket, upload)
-                    ended += 1
-        return ended
+                    aborted += 1
+        return aborted
 
 
 @contextmanager
 def _skipping() -> Iterator[None]:
-    """Pass over what is too young, has gone, or may not be removed by the rule's author."""
-    with suppress(_Young), unless(errno.ENOENT, errno.EACCES, errno.EPERM):
+    """Skip objects that are unexpired, already deleted, or protected from the rule's author."""
+    with suppress(_NotExpired), unless(errno.ENOENT, errno.EACCES, errno.EPERM):
         yield
 
 
-def _fits(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
-    """Tell whether a rule is about an object or version of its size and tags."""
+def _matches(attr: Attr, notes: Notes, rule: ExpiryRule) -> bool:
+    """Return whether an object or version matches a lifecycle rule's size and tag filters."""
     size = size_of(attr)
     if size <= rule.larger > 0 or size >= rule.smaller > 0 or (rule.not_empty and not size):
         return False

@@ -1,4 +1,4 @@
-"""The marks that say what an empty directory means to S3.
+"""Extended attributes that mark an empty directory as an S3 object or a mere prefix.
 
 An empty directory without a mark is an object whose key ends with `/`. The attribute `FOLDER` marks
 a directory that is only a prefix, and its value says whether the gateway may remove it:
@@ -25,12 +25,12 @@ _WITHOUT_FINGERPRINT = b"1"
 
 
 async def is_prefix(files: Files, ino: int) -> bool:
-    """Tell whether a directory is no object even when it is empty."""
+    """Return whether a directory is only a key prefix, and not an object even when empty."""
     return FOLDER in await files.listxattr(ino)
 
 
 async def is_disposable(files: Files, attr: Attr) -> bool:
-    """Tell whether removing a directory loses nothing that a user has set."""
+    """Return whether removing a directory would lose no user-set ownership or permissions."""
     mark = await files.find_xattr(attr.ino, FOLDER)
     if mark == _WITHOUT_FINGERPRINT:
         return attr.mode & 0o1777 == 0o755 and not attr.acl
@@ -38,12 +38,12 @@ async def is_disposable(files: Files, attr: Attr) -> bool:
 
 
 async def mark_made(files: Files, attr: Attr) -> None:
-    """Mark a directory that the gateway has just made."""
+    """Mark a directory as created by the gateway, so that it is removed with its last key."""
     await files.setxattr(attr.ino, FOLDER, _fingerprint(attr))
 
 
 async def mark_kept(files: Files, attr: Attr) -> None:
-    """Mark a directory that is about to get a key, if it is an object now."""
+    """Mark an empty directory as an S3 object before a key is stored in it."""
     if not attr.size and not await _is_marked(files, attr):
         await files.setxattr(attr.ino, KEPT, b"1")
 

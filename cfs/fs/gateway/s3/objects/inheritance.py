@@ -21,14 +21,14 @@ MODE = 0o666
 PRIVATE = 0o600
 
 
-def first_mode(spot: Spot, there: Attr | None) -> int:
+def first_mode(spot: Spot, existing: Attr | None) -> int:
     """Return the mode to create a file with, before the umask: never wider than it will be."""
-    return MODE if there is None and spot.route is not None else PRIVATE
+    return MODE if existing is None and spot.route is not None else PRIVATE
 
 
-async def settle(files: Files, attr: Attr, spot: Spot, there: Attr | None) -> None:
-    """Set the permissions of a file that the gateway has just made; it replaces `there`."""
-    wanted = _wanted(attr, spot, there)
+async def settle(files: Files, attr: Attr, spot: Spot, existing: Attr | None) -> None:
+    """Set the owner and permissions of a new object's file, which replaces `existing`."""
+    wanted = _wanted(attr, spot, existing)
     if (wanted.uid, wanted.gid) != (attr.uid, attr.gid):
         await files.setattr(attr.ino, uid=wanted.uid, gid=wanted.gid)
     if wanted.acl and (wanted.acl, wanted.mode) != (attr.acl, attr.mode):
@@ -40,7 +40,7 @@ async def settle(files: Files, attr: Attr, spot: Spot, there: Attr | None) -> No
         await files.setattr(attr.ino, mode=stat.S_IMODE(wanted.mode))
 
 
-def _wanted(attr: Attr, spot: Spot, there: Attr | None) -> Attr:
+def _wanted(attr: Attr, spot: Spot, existing: Attr | None) -> Attr:
     if spot.route is None:
         return attr
     owner = spot.owner
@@ -48,10 +48,10 @@ def _wanted(attr: Attr, spot: Spot, there: Attr | None) -> Attr:
         parent=spot.parent, mode=stat.S_IFREG | MODE, uid=owner.uid, gid=owner.gid, umask=UMASK
     )
     new = replace(attr, **change.inherit(spot.route.guard, op))
-    if there is None:
+    if existing is None:
         return new
-    new = replace(new, mode=stat.S_IFREG | there.mode & 0o777, acl=there.acl)
-    if owner.caller is None or access.permits(there, owner.caller, access.WRITE):
-        return replace(new, uid=there.uid, gid=there.gid)
-    keeps_group = owner.uid == there.uid or access.in_group(owner.caller, there.gid)
-    return replace(new, gid=there.gid) if keeps_group else new
+    new = replace(new, mode=stat.S_IFREG | existing.mode & 0o777, acl=existing.acl)
+    if owner.caller is None or access.permits(existing, owner.caller, access.WRITE):
+        return replace(new, uid=existing.uid, gid=existing.gid)
+    keeps_group = owner.uid == existing.uid or access.in_group(owner.caller, existing.gid)
+    return replace(new, gid=existing.gid) if keeps_group else new

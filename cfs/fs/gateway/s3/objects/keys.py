@@ -1,8 +1,8 @@
 r"""How keys map to file names, and the names used for keys that cannot be paths.
 
-A key is the path of a file below its bucket's directory. That holds for all that people usually
-call an object, and not for some keys that S3 allows: with an empty part (`a//b`, `a/`), `.` or
-`..`, a part of more than 255 bytes, and `a` beside `a/b`. Those are stored *aside*, in a hidden
+A key is the path of a file below its bucket's directory. That works for ordinary object
+names, but not for some keys that S3 allows: with an empty part (`a//b`, `a/`), `.` or
+`..`, a part of more than 255 bytes, and `a` beside `a/b`. Those are stored in a hidden
 area (`areas`), under the rest of the key that follows the area's directory:
 
     keys/=REST           the rest, quoted as in a URL
@@ -23,29 +23,29 @@ from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, SNAPSHOTS
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 ASIDE = b".s3"
-"""The area of a whole bucket, below level 4."""
+"""The name of a bucket's single hidden directory below feature level 4."""
 KEYS = b"keys"
 UPLOADS = annex.UPLOADS
 OLDER = b"versions"
 UNFINISHED = b".s3~"
 KEY_BYTES_MAX = 1024
 MORE = b"+"
-"""Begins a name behind which the key goes on."""
+"""Prefix of a directory name that holds a non-final piece of a long key."""
 END = b"="
-"""Begins the name with which a key ends."""
+"""Prefix of the name that holds the final piece of a key."""
 PIECE = 240
-"""Characters of a quoted key in one name: less than a name may have."""
+"""Characters of a percent-encoded key per file name, below the name length limit."""
 _TO_KEY = {0xDC00 + byte: 0xEF00 + byte for byte in range(0x80, 0x100)}
 _TO_NAME = {shown: escaped for escaped, shown in _TO_KEY.items()}
 
 
 def is_ours(name: bytes) -> bool:
-    """Tell whether a name is the gateway's own: no object and no part of a key."""
+    """Return whether a file name is reserved for the gateway and hidden from S3."""
     return name in {ASIDE, annex.ANNEX} or name.startswith(UNFINISHED)
 
 
 def is_part(name: bytes) -> bool:
-    """Tell whether a part of a key can name a file or directory."""
+    """Return whether a key component is usable as a file or directory name."""
     return (
         0 < len(name) <= NAME_BYTES_MAX
         and name not in DOTS
@@ -58,9 +58,9 @@ def is_part(name: bytes) -> bool:
 def parts_of(key: bytes) -> list[bytes]:
     """Split a key at its slashes. Raises KeyTooLongError, InvalidArgument."""
     if not key:
-        raise S3Error("InvalidArgument", "the request names no key")
+        raise S3Error("InvalidArgument", "the request has no object key")
     if len(key) > KEY_BYTES_MAX:
-        raise S3Error("KeyTooLongError", f"a key has at most {KEY_BYTES_MAX} bytes")
+        raise S3Error("KeyTooLongError", f"the key exceeds the limit of {KEY_BYTES_MAX} bytes")
     return key.split(b"/")
 
 
@@ -81,12 +81,12 @@ def name_of(part: bytes) -> bytes:
 
 
 def names_aside(rest: bytes) -> list[bytes]:
-    """Return the names that lead to the rest of a key, from `keys` or `versions`."""
+    """Encode a relative key as a path below a hidden `keys` or `versions` directory."""
     quoted = quote(rest, safe="").encode()
     pieces = [quoted[at : at + PIECE] for at in range(0, len(quoted) or 1, PIECE)]
     return [*(MORE + piece for piece in pieces[:-1]), END + pieces[-1]]
 
 
 def key_aside(names: list[bytes]) -> bytes:
-    """Return the rest of a key; the inverse of `names_aside`."""
+    """Decode a hidden path to a relative key; the inverse of `encode_hidden`."""
     return unquote_to_bytes(b"".join(name[1:] for name in names))

@@ -1,7 +1,8 @@
-"""What keeps a bucket's directory from being empty although S3 lists nothing in it.
+"""Finds and removes directory entries that remain in a bucket with no objects.
 
-These are names of `unfinished` that a dead gateway left, empty areas, and directories that are only
-prefixes (`folders`). None is an object, so none keeps a bucket from being removed.
+These are temporary names (`unfinished`) left by a crashed gateway, empty hidden areas, and
+directories that are only prefixes (`folders`). None is an object, so none may prevent a bucket's
+deletion.
 """
 
 from __future__ import annotations
@@ -21,29 +22,30 @@ from cfs.fs.gateway.s3.objects.tree import Bucket, Place, Tree, unless
 
 
 class Leftover(NamedTuple):
-    """A name that stands for no object."""
+    """A directory entry in a bucket that represents no S3 object."""
 
     place: Place
     is_directory: bool
     caller: Caller | None
-    """On whose behalf it is removed."""
+    """The credentials used to remove the entry."""
 
 
 class _Directory(NamedTuple):
     ino: int
     caller: Caller | None
     is_ours: bool
-    """It is no object even when it is empty."""
+    """The directory belongs to the gateway, so it is not an object even when empty."""
 
 
 async def find(
     tree: Tree, bucket: Bucket, *, but: Container[int | None] = ()
 ) -> list[Leftover] | None:
-    """List all in a bucket, outermost first; None as soon as something is no leftover.
+    """List a bucket's non-object entries, outermost first; None if it holds anything else.
 
-    `but`: directories that are not looked into. One that the visitor may not list is no leftover.
+    The directories in `but` are not entered. A directory that the requester may not list is not a
+    leftover.
     """
-    found: list[Leftover] = []
+    leftovers: list[Leftover] = []
     legacy = await tree.areas.legacy(bucket)
     directories = [_Directory(bucket.ino, bucket.visitor.caller, is_ours=True)]
     while directories:
@@ -63,16 +65,16 @@ async def find(
                     inner = None if entry.name == ANNEX else caller
                     if legacy is not None and entry.ino == legacy.attr.ino:
                         inner = legacy.visitor.caller
-                    found.append(Leftover(Place(parent, entry.name), is_directory, inner))
+                    leftovers.append(Leftover(Place(parent, entry.name), is_directory, inner))
                     if is_directory and entry.ino not in but:
                         inherited = is_ours and parent != bucket.ino
                         directories.append(_Directory(entry.ino, inner, ours or inherited))
-    return found
+    return leftovers
 
 
 async def remove(tree: Tree, bucket: Bucket) -> None:
-    """Empty a bucket if it has nothing but leftovers. A request at work there begins anew."""
+    """Empty a bucket that holds no objects. Concurrent requests in it will retry."""
     for place, is_directory, caller in reversed(await find(tree, bucket) or ()):
-        take = tree.files.rmdir if is_directory else tree.files.unlink
-        with suppress(FsError):  # somebody uses it, or was quicker
-            await take(*place, caller=caller)
+        delete = tree.files.rmdir if is_directory else tree.files.unlink
+        with suppress(FsError):  # in use, or already removed
+            await delete(*place, caller=caller)

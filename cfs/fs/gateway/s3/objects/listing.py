@@ -1,4 +1,4 @@
-"""Pages of listings: keys in order, folded at a delimiter, with what is known of each object."""
+"""Builds pages of object listings: sorted keys, common prefixes and object metadata."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
 from cfs.fs.gateway.s3.objects.order import Order
 from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, unless
 
-# ruff: noqa: PLC0414 - these names are given on
+# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.fs.gateway.s3.objects.walk import KEYS_MAX as KEYS_MAX
 from cfs.fs.gateway.s3.objects.walk import Item, Walk
 from cfs.fs.gateway.s3.objects.walk import Wish as Wish
@@ -39,19 +39,19 @@ class Entry(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Its bytes; a directory has none."""
+        """The object's size in bytes; 0 for a directory."""
         return size_of(self.attr)
 
 
 class Page(NamedTuple):
-    """A part of a listing."""
+    """One page of an object listing."""
 
     entries: list[Entry]
     common: list[bytes]
     last: bytes
     """The key or common prefix after which the next page begins; empty: this is the last one."""
     with_history: tuple[bytes, ...] = ()
-    """The keys that have noncurrent versions or delete markers, if `Wish.versions` asks."""
+    """Keys with noncurrent versions or delete markers, if `ListQuery.versions` is set."""
 
 
 class Lister:
@@ -62,20 +62,20 @@ class Lister:
         self._files: Files = tree.files
         self._order = Order(tree.files)
 
-    async def page(self, bucket: Bucket, wish: Wish) -> Page:
-        """Give the next part of a listing. Raises AccessDenied."""
-        if not wish.most:
+    async def page(self, bucket: Bucket, query: Wish) -> Page:
+        """Return one page of an object listing. Raises AccessDenied."""
+        if not query.most:
             return Page([], [], b"")
-        walk = Walk(self._tree, self._order, bucket, wish)
+        walk = Walk(self._tree, self._order, bucket, query)
         await walk.begin()
         items: list[Item] = []
         common: list[bytes] = []
         last = more = b""
         while (item := await walk.next()) is not None:
-            if len(items) + len(common) == wish.most:
+            if len(items) + len(common) == query.most:
                 more = last
                 break
-            last = folded(item.key, wish.prefix, wish.delimiter)
+            last = folded(item.key, query.prefix, query.delimiter)
             if last:
                 common.append(last)
                 walk.skip(last)
@@ -86,24 +86,24 @@ class Lister:
         return Page(entries, common, more, tuple(item.key for item in items if item.has_history))
 
     async def _described(self, bucket: Bucket, items: list[Item]) -> list[Entry]:
-        """Give what is known of objects; those that went meanwhile are left away."""
-        known = await describe(self._files, [item.ino for item in items if item.ino], XATTR)
-        found = {
-            item.key: (known[item.ino].attr, notes_of(*known[item.ino]))
+        """Load the attributes and metadata of listed objects, omitting any deleted meanwhile."""
+        by_inode = await describe(self._files, [item.ino for item in items if item.ino], XATTR)
+        by_key = {
+            item.key: (by_inode[item.ino].attr, notes_of(*by_inode[item.ino]))
             for item in items
-            if item.ino in known
+            if item.ino in by_inode
         }
 
         async def look(key: bytes) -> None:
             with unless(errno.ENOENT, errno.EACCES):
-                if (one := await self._tree.look(bucket, key)) is not None:
-                    found[key] = one.attr, await read_notes(self._files, one.attr)
+                if (result := await self._tree.look(bucket, key)) is not None:
+                    by_key[key] = result.attr, await read_notes(self._files, result.attr)
 
-        unknown = [i.key for i in items if i.key not in found and len(i.key) <= KEY_BYTES_MAX]
+        unknown = [i.key for i in items if i.key not in by_key and len(i.key) <= KEY_BYTES_MAX]
         await run_all(look, unknown, at_once=AT_ONCE)
         caller = bucket.visitor.caller
         return [
-            Entry(item.key, one[0], listed_notes(*one, caller))
+            Entry(item.key, result[0], listed_notes(*result, caller))
             for item in items
-            if (one := found.get(item.key)) is not None
+            if (result := by_key.get(item.key)) is not None
         ]

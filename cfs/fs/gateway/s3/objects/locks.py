@@ -1,4 +1,4 @@
-"""S3 Object Lock: what requests ask for, and how a new object gets its lock.
+"""S3 Object Lock: parses lock headers and applies locks to new objects.
 
 The shards enforce locks (`cfs.core.meta.protection`). A new object is locked after it has its name
 and before the request is answered: a temporary file that was locked could never be removed if the
@@ -44,18 +44,18 @@ class NewLock(NamedTuple):
 
     @classmethod
     def of(cls, files: Files, bucket: Admitted, headers: Mapping[str, str]) -> NewLock:
-        """Read the headers. Raises S3Error."""
+        """Parse the Object Lock headers of a request. Raises S3Error."""
         mode, until, hold = (headers.get(name, "") for name in HEADERS)
         if mode or until or hold:
             check_enabled(files, bucket)
         if bool(mode) != bool(until):
             raise S3Error("InvalidArgument", f"send both {MODE} and {UNTIL}, or neither")
         if hold not in {"", ON, OFF}:
-            raise S3Error("InvalidArgument", f"{HOLD} is {ON} or {OFF}, not {hold}")
+            raise S3Error("InvalidArgument", f"{HOLD} must be {ON} or {OFF}, not {hold}")
         return cls(read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON)
 
     def at(self, goal: Goal, tree: Tree, versions: Versions, bucket: Admitted, key: bytes) -> Goal:
-        """Return the goal, with the step that locks the object if it is to be locked."""
+        """Add the locking step to a new object's destination, if the object needs a lock."""
         default = bucket.settings.lock
         if default is None or not (self.retention or self.hold or default.mode):
             return goal
@@ -108,7 +108,7 @@ def check_enabled(files: Files, bucket: Admitted) -> None:
 
 
 def check_future(files: Files, retention: Retention | None) -> None:
-    """Refuse a retention period that is over before it begins. Raises InvalidArgument."""
+    """Refuse a retain-until date that is not in the future. Raises InvalidArgument."""
     if retention is not None and retention.until_ns <= files.client.clock.time_ns():
         raise S3Error("InvalidArgument", "the retain-until date must be in the future")
 
@@ -116,10 +116,10 @@ def check_future(files: Files, retention: Retention | None) -> None:
 def read_retention(mode: str, until: str, code: str) -> Retention:
     """Read a mode and an ISO 8601 date, to the millisecond. Raises S3Error with `code`."""
     try:
-        moment = datetime.fromisoformat(until)
+        date = datetime.fromisoformat(until)
     except ValueError:
-        raise S3Error(code, f"{until} is no date like 2030-01-01T00:00:00Z") from None
-    until_ms = ((moment if moment.tzinfo else moment.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
+        raise S3Error(code, f"{until} is not a date like 2030-01-01T00:00:00Z") from None
+    until_ms = ((date if date.tzinfo else date.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
     if not 0 < until_ms * _NS_PER_MS <= TIME_MAX:
         raise S3Error("InvalidArgument", "a retention period must end between 1970 and 2262")
     return Retention(read_mode(mode, code), until_ms * _NS_PER_MS)
@@ -128,7 +128,7 @@ def read_retention(mode: str, until: str, code: str) -> Retention:
 def read_mode(mode: str, code: str) -> RetentionMode:
     """Read a retention mode. Raises S3Error with `code`."""
     if mode not in RetentionMode.__members__:
-        raise S3Error(code, f"the retention mode is GOVERNANCE or COMPLIANCE, not {mode}")
+        raise S3Error(code, f"the retention mode must be GOVERNANCE or COMPLIANCE, not {mode}")
     return RetentionMode[mode]
 
 
@@ -139,8 +139,8 @@ def period_days(default: LockConfiguration) -> int:
 
 def date_of(retention: Retention) -> str:
     """Return the end of a retention period as S3 writes it."""
-    moment = _EPOCH + retention.until_ns // _NS_PER_MS * _MILLISECOND
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    date = _EPOCH + retention.until_ns // _NS_PER_MS * _MILLISECOND
+    return date.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def lock_headers(attr: Attr) -> dict[str, str]:

@@ -1,9 +1,9 @@
-"""What S3 knows of an object beside its bytes: one extended attribute of the file, in JSON.
+"""S3 object metadata, stored as JSON in one extended attribute of the file.
 
-It names the inode and the version of the data that it describes. When a program has changed the
-file since, or has copied the attribute to another file, the ETag and the checksums do not count,
-and the file gets an ETag of another kind: one that no client takes for an MD5. From level 4 on
-mounts do not see the attribute (`cfs.fs.client.annexes`).
+The record names the inode and data version that it describes. If a program has since changed the
+file, or copied the attribute to another file, the stored ETag and checksums are ignored. The file
+then gets a synthetic ETag that no client mistakes for an MD5. From feature level 4, mounts do not
+see the attribute (`cfs.fs.client.annexes`).
 """
 
 from __future__ import annotations
@@ -21,57 +21,57 @@ from cfs.core.meta.xattrs import VALUE_BYTES_MAX
 from cfs.fs.client.annexes import NOTES
 from cfs.fs.client.files import Files
 
-_FORMAT = Format("what S3 notes of an object", "what is not known is passed over", levels=())
+_FORMAT = Format("S3 object metadata", "unknown fields are ignored", levels=())
 XATTR = NOTES
 FOLDER = b"user.s3.folder"
-"""Of a directory that is only a prefix; see `folders`."""
+"""The extended attribute that marks a directory as only a key prefix; see `folders`."""
 PARTS_MAX = 10_000
 _LENGTH_BYTES = 5
-"""Of a part's length where they are packed, big endian: a part has 5 GiB at most."""
+"""Bytes per packed big-endian part length; a part is at most 5 GiB."""
 
 
 class Notes(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The record; what is empty is left away."""
+    """The stored metadata of an S3 object. Empty fields are omitted."""
 
     version: int = 0
     """`Attr.data_version` that `etag`, `checksum` and `parts` belong to."""
     etag: str = ""
     type: str = ""
     headers: dict[str, str] = {}
-    """Others that a reader gets as they were sent: `cache-control` and its like."""
+    """Stored HTTP headers, such as `cache-control`, that are returned on download."""
     meta: dict[str, str] = {}
-    """`x-amz-meta-*`, without that."""
+    """User metadata from `x-amz-meta-*` headers, without that prefix."""
     tags: dict[str, str] = {}
     checksum: dict[str, str] = {}
-    """By algorithm, in base64."""
+    """The object's base64 checksums, by algorithm."""
     composite: bool = False
-    """The checksum is one of the parts' checksums."""
+    """The object's checksum is computed over its parts' checksums."""
     parts: list[int] = []
-    """Their lengths."""
+    """The length of each part of a multipart object."""
     part_sums: dict[str, list[str]] = {}
-    """Their checksums, by algorithm; left away where the attribute has no room for them."""
+    """The parts' checksums, by algorithm; omitted if the attribute would be too large."""
     packed_parts: bytes = b""
-    """In the attribute alone, in place of `parts` where those do not fit: the lengths, deflated."""
+    """The deflated part lengths, stored instead of `parts` when that would not fit."""
     id: str = ""
-    """Of the version, where the bucket keeps them; see `versions`."""
+    """The version id, in a versioned bucket; see `versions`."""
     deleted: bool = False
-    """It stands for the removal of the object."""
+    """This version is a delete marker."""
     ino: int = 0
-    """The inode that `version` belongs to; 0 in what earlier releases wrote."""
+    """The inode that the metadata describes; 0 in records from earlier releases."""
     key: int = 0
-    """`key_digest` of the key that it was stored under; 0 in what earlier releases wrote."""
+    """The `key_digest` of the object's original key; 0 in records from earlier releases."""
     upload: str = ""
-    """The id of the multipart upload that it came from."""
+    """The id of the multipart upload that created the object."""
 
     def of_part(self, number: int) -> Notes:
-        """Give the checksums of one part, counted from 1; an object sent whole is its only one."""
+        """Return the checksums of one part, counted from 1. A plain object has a single part."""
         if not self.parts:
             return self
         sums = {name: sums[number - 1] for name, sums in self.part_sums.items()}
         return Notes(checksum=sums, composite=self.composite)
 
     def encoded(self) -> bytes:
-        """Give the attribute's value."""
+        """Encode the metadata as an extended attribute value, compacting it if too large."""
         value = msgspec.json.encode(self)
         if len(value) <= VALUE_BYTES_MAX:
             return value
@@ -85,25 +85,25 @@ _DECODER = msgspec.json.Decoder(Notes)
 
 
 EMPTY = "d41d8cd98f00b204e9800998ecf8427e"
-"""The MD5 of nothing: the ETag of a directory."""
+"""The MD5 of empty input, used as the ETag of a directory."""
 
 
 def size_of(attr: Attr) -> int:
-    """Give how many bytes an object has; a directory has none."""
+    """Return an object's size in bytes; 0 for a directory."""
     return 0 if stat.S_ISDIR(attr.mode) else attr.size
 
 
 async def read_notes(files: Files, attr: Attr) -> Notes:
-    """Give what is noted of a file, its ETag at least."""
+    """Read a file's S3 metadata, which always includes an ETag."""
     if stat.S_ISDIR(attr.mode):
         return Notes(etag=EMPTY, type="application/x-directory")
     return notes_of(attr, await files.find_xattr(attr.ino, XATTR))
 
 
 def notes_of(attr: Attr, value: bytes | None) -> Notes:
-    """Read the attribute of a file; what it says of other bytes than the file has does not count.
+    """Decode a file's S3 metadata, discarding an outdated ETag and checksums.
 
-    None: the file has none.
+    `value` is None if the file has no metadata attribute.
     """
     try:
         notes = _DECODER.decode(value) if value else Notes()
@@ -113,7 +113,7 @@ def notes_of(attr: Attr, value: bytes | None) -> Notes:
         notes = Notes()
     if notes.id and not is_word(notes.id):
         notes.id = ""
-    if _describes(notes, attr) and _is_possible(notes, attr):
+    if _describes(notes, attr) and _is_consistent(notes, attr):
         return notes
     notes.etag, notes.version = _plain_etag(attr), 0
     notes.checksum, notes.parts, notes.part_sums, notes.composite = {}, [], {}, False
@@ -129,14 +129,14 @@ def _plain_etag(attr: Attr) -> str:
 
 
 def listed_notes(attr: Attr, notes: Notes, caller: Caller | None) -> Notes:
-    """Return what a listing shows of a file: no digest of bytes that the caller may not read."""
+    """Return an object's metadata for a listing, hiding digests if the caller cannot read it."""
     if caller is None or stat.S_ISDIR(attr.mode) or access.permits(attr, caller, access.READ):
         return notes
     return concealed(attr, notes)
 
 
 def concealed(attr: Attr, notes: Notes) -> Notes:
-    """Return notes that identify a version and say nothing about its bytes."""
+    """Return metadata that identifies a version but reveals nothing about its contents."""
     return Notes(etag=_plain_etag(attr), id=notes.id, deleted=notes.deleted)
 
 
@@ -156,7 +156,7 @@ def arrival_ns(attr: Attr, notes: Notes, bucket: str, key: bytes) -> int:
 
 
 def is_word(text: str) -> bool:
-    """Tell whether a text can be an id or an algorithm: those name files and XML elements."""
+    """Return whether a string is safe as a file name and XML tag: ASCII letters and digits."""
     return len(text) <= NAME_BYTES_MAX and text.isascii() and text.isalnum()
 
 
@@ -166,8 +166,8 @@ def _unpacked(packed: bytes) -> list[int]:
     return [int.from_bytes(data[at : at + _LENGTH_BYTES]) for at in starts]
 
 
-def _is_possible(notes: Notes, attr: Attr) -> bool:
-    """Tell whether a gateway could have noted these parts and checksums of a file."""
+def _is_consistent(notes: Notes, attr: Attr) -> bool:
+    """Return whether stored part lengths and checksums are consistent with the file."""
     if notes.parts and (min(notes.parts) < 0 or sum(notes.parts) != attr.size):
         return False
     if any(len(sums) != len(notes.parts) for sums in notes.part_sums.values()):

@@ -17,14 +17,14 @@ from cfs.fs.gateway.s3.objects.relocation import Relocation
 from cfs.fs.gateway.s3.objects.tree import ITSELF, Bucket, Tree
 
 LOOK_S = 5.0
-"""Between looks at the cluster's level, which cost no request."""
+"""Interval for polling the cluster's feature level, which needs no request."""
 AGAIN_S = 600.0
 
 _LOG = structlog.get_logger()
 
 
 class Migration:
-    """Migrates the buckets of one file system."""
+    """The background worker that moves each bucket's legacy `.s3` directory into annexes."""
 
     def __init__(self, tree: Tree, buckets: Buckets, access: AccessTable) -> None:
         self._tree = tree
@@ -32,7 +32,7 @@ class Migration:
         self._access = access
 
     async def run(self) -> None:
-        """Pass over the buckets whenever that is due, for ever."""
+        """Migrate buckets periodically and on feature level changes, until cancelled."""
         annexes = self._tree.files.annexes
         while True:
             available, due = annexes.available, trio.current_time() + AGAIN_S
@@ -44,12 +44,12 @@ class Migration:
                 await trio.sleep(LOOK_S)
 
     async def look(self) -> None:
-        """Pass over all buckets once. Raises the error tree."""
+        """Run one migration pass over all buckets. Raises CfsError."""
         for listed in await self._buckets.all(self._access.table):
             bucket = Bucket(listed.name, listed.ino, ITSELF)
             try:
-                found = await self._tree.areas.legacy(bucket) is not None
-                if found and await Relocation(self._tree).migrate(bucket):
+                has_legacy = await self._tree.areas.legacy(bucket) is not None
+                if has_legacy and await Relocation(self._tree).migrate(bucket):
                     _LOG.info("s3_bucket_migrated", bucket=bucket.name)
             except CfsError as error:
                 _LOG.warning("s3_migration_failed", bucket=bucket.name, error=str(error))

@@ -37,18 +37,18 @@ def check_grants(ask: Ask, bucket: Admitted, wanted: Grants, before: Grants = ()
 
 @dataclass(frozen=True, slots=True)
 class NewObject:
-    """What one request asks for."""
+    """The owner and ACL that a request specifies for a new object."""
 
     files: Files
     bucket: Admitted
     uid: int
     gid: int
     wanted: Grants | None
-    """None: the request names no ACL."""
+    """The requested ACL, or None if the request has none."""
 
     @classmethod
     def of(cls, files: Files, ask: Ask, bucket: Admitted, headers: Mapping[str, str]) -> NewObject:
-        """Read the ACL of `headers`. Raises S3Error."""
+        """Determine a new object's owner and ACL from request headers. Raises S3Error."""
         if not bucket.has_acls and canned.shares(headers):
             raise canned.not_supported()
         ownership = bucket.settings.ownership
@@ -59,7 +59,7 @@ class NewObject:
         return cls(files, bucket, owner.uid, owner.gid, None if bucket.legacy else wanted)
 
     def at(self, goal: Goal) -> Goal:
-        """Return the goal, with the step that sets owner and permissions."""
+        """Add the step that sets owner and permissions to a new object's destination."""
         return goal._replace(prepare=self._prepare)
 
     async def _prepare(self, attr: Attr, replaced: Attr | None) -> None:

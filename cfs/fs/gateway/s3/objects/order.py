@@ -1,12 +1,12 @@
-"""Names of directories in the order of keys, kept between the pages of a listing.
+"""Caches directory entries in S3 key order between the pages of a listing.
 
-A directory has its entries by a hash of their names, S3 wants them by name. So one look at all
-gives a *window*: the `WINDOW_NAMES` names that come first after some point, sorted. Memory is
-bounded however large the directory is, and a million objects take four looks, not a thousand.
+Directories are ordered by name hash, but S3 lists by name. One full scan therefore produces a
+*window*: the first `WINDOW_NAMES` names after some point, sorted. Memory is bounded for any
+directory size, and a million objects take four scans instead of a thousand.
 
-A window counts as long as the directory has changed in nothing. One that goes on (`going_on`)
-counts for `STALE_S` whatever changes: who pages through a directory that others write to gets
-every name that was there all the time, once, and does not wait for a new look at every page.
+A window is valid while its directory is unchanged. A continued listing (`continued`) may use it for
+`STALE_S` despite changes. A client that pages through a changing directory thus gets every name
+that existed throughout exactly once, without a new scan for each page.
 """
 
 from __future__ import annotations
@@ -28,37 +28,37 @@ from cfs.fs.gateway.s3.objects.routes import unless
 
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = 1 << 20
-"""Of all windows together: some 110 MB with names of 30 bytes."""
+"""Maximum number of cached names in all directories: about 110 MB at 30 bytes each."""
 SMALL_NAMES = 4096
-"""A directory with no more entries is looked at again at little cost."""
+"""Directories up to this many entries are cheap enough to rescan after any change."""
 STALE_S = 60.0
 _UNKNOWN = -1
 
 
 class Window:
-    """The names of a directory from a point on; directories end with `/`."""
+    """A sorted range of a directory's names. Subdirectory names end with `/`."""
 
     __slots__ = ("first", "inos", "names", "read_at", "version", "whole")
 
     def __init__(
-        self, first: bytes, found: list[tuple[bytes, int]], version: int, *, whole: bool
+        self, first: bytes, entries: list[tuple[bytes, int]], version: int, *, whole: bool
     ) -> None:
         self.first = first
-        self.names = [name for name, _ in found]
-        self.inos = array("Q", [ino for _, ino in found])
-        """What each led to when it was read."""
+        self.names = [name for name, _ in entries]
+        self.inos = array("Q", [ino for _, ino in entries])
+        """The inode number of each name at the time of the scan."""
         self.version = version
         self.whole = whole
-        """No name follows the last one."""
+        """The sorted range extends to the end of the directory."""
         self.read_at = trio.current_time()
 
     def covers(self, first: bytes) -> bool:
-        """Tell whether the names from a point on are here: one at least, or all."""
+        """Return whether this sorted range can serve a listing that starts at `first`."""
         return first >= self.first and (self.whole or first <= self.names[-1])
 
 
 class Order:
-    """Windows of the directories that were listed last."""
+    """A cache of sorted name ranges for recently listed directories."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -69,17 +69,17 @@ class Order:
     async def names(
         self, ino: int, first: bytes, *, going_on: bool, quoted: bool = False
     ) -> tuple[Window, int, bool]:
-        """Give names from `first` on, in order: a window, and where in it they begin.
+        """Return a directory's sorted names, the index of `first`, and whether they are current.
 
-        And whether nothing has changed since it was read. Each name is as it sorts: a directory's
-        with `/` behind it. `quoted`: the directory is the `keys` or `versions` of a hidden area.
+        Subdirectory names end with `/`, which determines their order. `quoted` means that the
+        directory is the `keys` or `versions` of a hidden area.
         """
         version = (await self._files.getattr(ino)).data_version
         lock = self._reading.setdefault(ino, trio.Lock())
         try:
             async with lock:
                 window = self._windows.get(ino)
-                if window is None or not self._counts(window, version, first, going_on=going_on):
+                if window is None or not self._is_usable(window, version, first, going_on=going_on):
                     window = await self._read(ino, first, version, quoted=quoted)
                     self._keep(ino, window)
         finally:
@@ -87,14 +87,14 @@ class Order:
                 self._reading.pop(ino, None)
         return window, bisect_left(window.names, first), window.version == version
 
-    def _counts(self, window: Window, version: int, first: bytes, *, going_on: bool) -> bool:
+    def _is_usable(self, window: Window, version: int, first: bytes, *, going_on: bool) -> bool:
         if not window.covers(first):
             return False
         fresh = going_on and trio.current_time() < window.read_at + STALE_S
         return window.version == version or (fresh and len(window.names) > SMALL_NAMES)
 
     async def _read(self, ino: int, first: bytes, version: int, *, quoted: bool) -> Window:
-        found: list[tuple[bytes, int]] = []
+        entries: list[tuple[bytes, int]] = []
         whole = True
         todo = [(ino, b"")]
         while todo:
@@ -102,17 +102,17 @@ class Order:
             with unless(*([errno.ENOENT] if pieces else [])):
                 async for page in self._files.pages(directory, plain=True):
                     named = _quoted(page, pieces, todo) if quoted else _plain(page)
-                    found += [entry for entry in named if entry[0] >= first]
-                    if len(found) > 2 * WINDOW_NAMES:
-                        found = heapq.nsmallest(WINDOW_NAMES, found)
+                    entries += [entry for entry in named if entry[0] >= first]
+                    if len(entries) > 2 * WINDOW_NAMES:
+                        entries = heapq.nsmallest(WINDOW_NAMES, entries)
                         whole = False
             if pieces:
-                version = _UNKNOWN  # that of the directory says nothing of those below it
-        found.sort()
-        if len(found) > WINDOW_NAMES:
-            del found[WINDOW_NAMES:]
+                version = _UNKNOWN  # a directory's version does not cover its subdirectories
+        entries.sort()
+        if len(entries) > WINDOW_NAMES:
+            del entries[WINDOW_NAMES:]
             whole = False
-        return Window(first, found, version, whole=whole)
+        return Window(first, entries, version, whole=whole)
 
     def _keep(self, ino: int, window: Window) -> None:
         old = self._windows.pop(ino, None)
@@ -137,7 +137,7 @@ def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
 def _quoted(
     page: list[Listed], pieces: bytes, todo: list[tuple[int, bytes]]
 ) -> Iterator[tuple[bytes, int]]:
-    """Yield the keys that end in a directory of an area; add those that go on to `todo`."""
+    """Yield the complete keys in a hidden directory; add continuation directories to `todo`."""
     for entry in page:
         if entry.name.startswith(keys.END):
             yield keys.key_aside([keys.MORE + pieces, entry.name]), entry.ino

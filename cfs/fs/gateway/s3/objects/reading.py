@@ -1,4 +1,4 @@
-"""Giving objects out: whole, or a range, piece by piece as the reader takes them.
+"""Reads S3 objects and byte ranges, streaming at the client's pace.
 
 A file that a program changes in place while it is read fails the download: every piece that is
 sent belongs to the version that the response's headers describe.
@@ -26,33 +26,33 @@ from cfs.net.ports import Threads
 
 PIECE_BYTES = 1 << 20
 SUMMED_BYTES_MAX = 5 << 30
-"""Of an object that is read while its client waits; AWS copies no larger one at once."""
+"""The largest object checksummed during a copy; also AWS's limit for `CopyObject`."""
 _RANGE = re.compile(r"bytes\s*=\s*(?:([0-9]{1,30})\s*)?-\s*([0-9]{0,30})")
 _EXACT = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})")
 
 
 class Span(NamedTuple):
-    """Bytes `[start, stop)`."""
+    """The byte range `[start, stop)`."""
 
     start: int
     stop: int
 
 
 def parse_range(header: str | None, size: int) -> Span | None:
-    """Read the header `range`; None: the whole is meant. Raises InvalidRange.
+    """Parse a `range` header; None means the entire object. Raises InvalidRange.
 
-    Several ranges, and what is none, count as none: RFC 9110 leaves that to the server.
+    Multiple or malformed ranges are ignored, as RFC 9110 allows.
     """
-    found = _RANGE.fullmatch(header.strip()) if header else None
-    if found is None or not (found[1] or found[2]):
+    match = _RANGE.fullmatch(header.strip()) if header else None
+    if match is None or not (match[1] or match[2]):
         return None
-    if not found[1]:
-        start, stop = max(0, size - int(found[2])), size
-        bad = not int(found[2]) or not size
+    if not match[1]:
+        start, stop = max(0, size - int(match[2])), size
+        bad = not int(match[2]) or not size
     else:
-        start = int(found[1])
-        stop = min(size, int(found[2]) + 1) if found[2] else size
-        if found[2] and int(found[2]) < start:
+        start = int(match[1])
+        stop = min(size, int(match[2]) + 1) if match[2] else size
+        if match[2] and int(match[2]) < start:
             return None
         bad = start >= size
     if bad:
@@ -64,22 +64,24 @@ def parse_range(header: str | None, size: int) -> Span | None:
 
 
 def exact_range(text: str, size: int) -> Span:
-    """Read `x-amz-copy-source-range`: unlike `range` it is all there, or refused."""
-    found = _EXACT.fullmatch(text.strip())
-    if found is None or int(found[2]) < int(found[1]):
-        raise S3Error("InvalidArgument", f"a range to copy is bytes=FIRST-LAST, not {text}")
-    if int(found[2]) >= size:
+    """Parse `x-amz-copy-source-range`, which must lie entirely within the object."""
+    match = _EXACT.fullmatch(text.strip())
+    if match is None or int(match[2]) < int(match[1]):
+        raise S3Error(
+            "InvalidArgument", f"x-amz-copy-source-range must be bytes=FIRST-LAST, not {text}"
+        )
+    if int(match[2]) >= size:
         raise S3Error(
             "InvalidRange", f"the source has {size} bytes", ActualObjectSize=str(size),
             RangeRequested=text,
         )  # fmt: skip
-    return Span(int(found[1]), int(found[2]) + 1)
+    return Span(int(match[1]), int(match[2]) + 1)
 
 
 async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buffer | Pieces:
-    """Give bytes of an object: at once when they are few, else as they are wanted."""
+    """Read a byte range of an object: as a buffer if it is small, otherwise as a stream."""
     pieces = _pieces(files, found.attr, visitor, span)
-    await anext(pieces)  # it is open now, and closes what it opened whatever becomes of it
+    await anext(pieces)  # opens the file; from here on the generator always closes it
     if span.stop - span.start > PIECE_BYTES:
         return pieces
     async with aclosing(pieces):
@@ -89,11 +91,15 @@ async def read(files: Files, found: Found, visitor: Visitor, span: Span) -> Buff
 async def checksum(
     files: Files, found: Found, visitor: Visitor, name: str, threads: Threads
 ) -> str:
-    """Read an object for its checksum, in base64. Raises InvalidRequest."""
+    """Read an object and return its base64 checksum. Raises InvalidRequest."""
     digest, size = digests.make(name), size_of(found.attr)
     if size > SUMMED_BYTES_MAX:
         raise S3Error(
-            "InvalidRequest", "a copy of more than 5 GiB gets no new checksum: ask for none"
+            "InvalidRequest",
+            (
+                "cannot compute a new checksum for a copy larger than 5 GiB; omit "
+                "x-amz-checksum-algorithm"
+            ),
         )
     if size:
         async with aclosing(_pieces(files, found.attr, visitor, Span(0, size))) as pieces:
@@ -117,7 +123,7 @@ async def _pieces(files: Files, attr: Attr, visitor: Visitor, span: Span) -> Pie
             data = await files.read(handle, at, min(PIECE_BYTES, span.stop - at))
             await check_unchanged(files, attr)
             if not data:
-                raise FsError(errno.EIO, "the file was cut while it was read")
+                raise FsError(errno.EIO, "the file was truncated while it was read")
             yield data
             at += len(data)
     finally:

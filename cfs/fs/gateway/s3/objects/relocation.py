@@ -1,4 +1,4 @@
-"""Moves hidden files to where they belong, while requests go on.
+"""Moves hidden object files to their proper location while requests continue.
 
 Two things leave a file in the wrong area. A key that was blocked by another object (`a/b` by the
 file `a`) can become a visible file once the blocker is deleted. And a bucket written below level 4
@@ -35,7 +35,7 @@ _LOG = structlog.get_logger()
 
 
 class Relocation:
-    """Moves the hidden files of one file system."""
+    """Moves object files out of, and between, the gateway's hidden directories."""
 
     def __init__(self, tree: Tree) -> None:
         self._tree = tree
@@ -46,7 +46,7 @@ class Relocation:
     # --- keys that are no longer blocked
 
     async def unblock(self, bucket: Bucket, key: bytes) -> None:
-        """Make the keys visible that needed the name which a deleted object has left free."""
+        """Turn hidden keys into visible files after the object blocking them is deleted."""
         if not self._files.annexes.available:
             return
         route = await self._tree.route(bucket, key)
@@ -57,13 +57,13 @@ class Relocation:
             return
         if await self._tree.child(route.guard.ino, name) is not None:
             return
-        async for rest in self._rests(annex, keys.KEYS, name):
+        async for rest in self._relative_keys(annex, keys.KEYS, name):
             if rest == name or rest.startswith(name + b"/"):
                 with unless(*_RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
-                    await self._show(bucket, base + rest, annex, rest)
+                    await self._make_visible(bucket, base + rest, annex, rest)
 
-    async def _show(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
-        """Move one key, with the credentials of the user who stored it."""
+    async def _make_visible(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
+        """Move one hidden key to its visible path, with its owner's credentials."""
         source, attr = await self._entry(area, keys.KEYS, rest)
         if attr.uid != bucket.visitor.uid:
             caller = Caller(attr.uid, attr.gid) if attr.uid else None
@@ -81,7 +81,7 @@ class Relocation:
     # --- `.s3`
 
     async def migrate(self, bucket: Bucket) -> bool:
-        """Move the contents of a bucket's `.s3` into annexes; tell whether it is gone.
+        """Move the contents of a bucket's `.s3` into annexes; return whether `.s3` is gone.
 
         `bucket` is open to root. A `.s3` that a user owns is moved with that user's credentials.
         """
@@ -97,7 +97,7 @@ class Relocation:
         await self._migrate_uploads(bucket, legacy)
         for section in (keys.OLDER, keys.KEYS):
             batch: list[bytes] = []
-            async for key in self._rests(legacy, section, b""):
+            async for key in self._relative_keys(legacy, section, b""):
                 batch.append(key)
                 if len(batch) == AT_ONCE:
                     await self._migrate_keys(bucket, legacy, section, batch)
@@ -142,7 +142,11 @@ class Relocation:
         Names cannot move between quota trees, so it is the innermost one of the same tree.
         """
         depth = max(
-            (at for at, one in enumerate(route.directories) if one.project == area.attr.project),
+            (
+                at
+                for at, directory in enumerate(route.directories)
+                if directory.project == area.attr.project
+            ),
             default=0,
         )
         with unless(errno.ENOENT):
@@ -163,10 +167,10 @@ class Relocation:
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
-            there = await self._files.lookup(*target)
+            existing = await self._files.lookup(*target)
             for name, ino, _ in await self._tree.entries(attr.ino):
                 inner = await self._files.getattr(ino)
-                await self._rename(area, Place(attr.ino, name), inner, Place(there.ino, name))
+                await self._rename(area, Place(attr.ino, name), inner, Place(existing.ino, name))
             await self._tree.try_rmdir(source, area.visitor)
         else:
             if attr.nlink > 1 and not stat.S_ISDIR(attr.mode):
@@ -175,7 +179,7 @@ class Relocation:
                         await self._files.unlink(*source, ino=attr.ino)
 
     async def _entry(self, area: Area, section: bytes, rest: bytes) -> tuple[Place, Attr]:
-        """Find the entry of a key in an area. Raises ENOENT."""
+        """Find a key's directory entry in a hidden area. Raises ENOENT."""
         *names, last = keys.names_aside(rest)
         parent = await self._areas.directory(area, [section, *names])
         if parent is None:
@@ -184,8 +188,10 @@ class Relocation:
             parent, last, caller=area.visitor.caller
         )
 
-    async def _rests(self, area: Area, section: bytes, prefix: bytes) -> AsyncIterator[bytes]:
-        """Yield the keys in a section of an area that begin with a prefix."""
+    async def _relative_keys(
+        self, area: Area, section: bytes, prefix: bytes
+    ) -> AsyncIterator[bytes]:
+        """Yield the relative keys with a given prefix in one section of a hidden area."""
         ino, first = await self._areas.directory(area, [section]), prefix
         while ino is not None:
             try:

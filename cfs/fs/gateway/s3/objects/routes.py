@@ -1,7 +1,7 @@
-"""Follows keys through the directories of a bucket, and makes the directories that are missing.
+"""Resolves object keys through a bucket's directories, creating missing ones on request.
 
-`Visitor` says for whom: every step is checked as for a program of that user on a mount. Symbolic
-links are never followed, so no key leads out of its bucket.
+Every step is checked against a `Principal`, as for that user's programs on a mount. Symbolic links
+are never followed, so no key leads out of its bucket.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ _T = TypeVar("_T")
 
 UMASK = 0o022
 TRIES = 16
-"""Directories that go while something is put in them are made again so often."""
+"""Maximum attempts at an operation whose files or directories change concurrently."""
 LEFT_MAX = 16
-"""A directory with no more entries is read when one goes: a gateway may have left them all."""
+"""Directories up to this many entries are checked for abandoned temporary files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Visitor:
-    """On whose behalf a request is carried out."""
+    """The user identity that an S3 request runs as."""
 
     uid: int
     gid: int
     caller: Caller | None
-    """None: root's, nothing is checked."""
+    """The credentials for permission checks; None for root, which is not checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """A bucket, open to a visitor."""
+    """A bucket's directory and the user identity that accesses it."""
 
     name: str
     ino: int
@@ -53,24 +53,24 @@ class Bucket:
 
 
 ITSELF = Visitor(0, 0, None)
-"""The gateway, in the directories that only it can change."""
+"""The gateway's own root identity, for directories that only the gateway can modify."""
 
 
 class Place(NamedTuple):
-    """A name in a directory."""
+    """A directory entry: parent inode and name."""
 
     parent: int
     name: bytes
 
 
 class Route(NamedTuple):
-    """The directories that exist on the path of a key. The visitor may search them all."""
+    """The existing directories on a key's path, all of which the requester may search."""
 
     parts: list[bytes]
     directories: list[Attr]
     """The bucket's directory, then one for each leading part of the key."""
     way: list[Place]
-    """The names of those below the bucket's directory."""
+    """The directory entries of the path's directories below the bucket."""
 
     @property
     def guard(self) -> Attr:
@@ -79,20 +79,20 @@ class Route(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether only the last part of the key is left."""
+        """Whether all parent directories of the key exist."""
         return len(self.directories) == len(self.parts)
 
     def rest(self, depth: int) -> bytes:
-        """Return the key relative to one of the directories."""
+        """Return the key relative to the directory at `depth`."""
         return b"/".join(self.parts[depth:])
 
     def check_addition(self, caller: Caller | None) -> None:
-        """Refuse to store a file under this key. Raises EACCES, EPERM."""
+        """Check that the caller may store a file under this key. Raises EACCES, EPERM."""
         access.may_add(self.guard, caller)
         protection.check_entries(self.guard.ino, self.guard, removes=False)
 
     def check_removal(self, attr: Attr, caller: Caller | None) -> None:
-        """Refuse to remove or replace a file of this key. Raises EACCES, EPERM.
+        """Check that the caller may remove or replace this key's file. Raises EACCES, EPERM.
 
         A sticky directory also protects the files that are older than the directories below it.
         Otherwise anybody could take over hidden files by making a directory on their path.
@@ -107,7 +107,7 @@ class Route(NamedTuple):
 
 
 class Routes:
-    """The directories below buckets."""
+    """Resolves, creates and removes the directories on the paths of object keys."""
 
     def __init__(
         self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
@@ -118,10 +118,10 @@ class Routes:
         self._unfinished = Unfinished(files, entropy or SystemEntropy())
 
     async def route(self, bucket: Bucket, key: bytes, *, make: bool = False) -> Route:
-        """Follow a key as far as there are directories. Raises EACCES.
+        """Resolve a key through its existing directories. Raises EACCES.
 
-        `make`: make the missing ones, as far as the key can be a path. Raises ENOENT then when a
-        directory went with its last key meanwhile.
+        With `make`, create the missing directories as far as the key is a valid path. That raises
+        ENOENT if a directory is concurrently removed with its last key.
         """
         visitor = bucket.visitor
         route = Route(keys.parts_of(key), [await self.files.getattr(bucket.ino)], [])
@@ -146,7 +146,7 @@ class Routes:
             await folders.mark_kept(self.files, route.guard)
 
     async def step(self, parent: int, part: bytes, visitor: Visitor) -> tuple[bytes, Attr | None]:
-        """Look one part of a key up; return the file name for it, and the file if there is one."""
+        """Look up one key component; return its file name and, if it exists, its attributes."""
         attr = await self.child(parent, part, visitor) if keys.is_part(part) else None
         if attr is None and (name := keys.name_of(part)) != part and keys.is_part(name):
             attr = await self.child(parent, name, visitor)
@@ -155,7 +155,7 @@ class Routes:
         return part, attr
 
     async def child(self, parent: int, name: bytes, visitor: Visitor = ITSELF) -> Attr | None:
-        """Look a name up; None when it is absent."""
+        """Look up a directory entry; return None if it does not exist."""
         try:
             return await self.files.lookup(parent, name, caller=visitor.caller)
         except FsError as error:
@@ -175,7 +175,7 @@ class Routes:
     async def enter(
         self, parent: int, name: bytes, visitor: Visitor, *, mode: int = 0o777, marked: bool = True
     ) -> Attr:
-        """Return what has a name, after making a directory if nothing has. Raises ENOENT."""
+        """Look up a directory entry, creating a directory if it is missing. Raises ENOENT."""
         for _ in range(TRIES):
             attr = await self.child(parent, name, visitor)
             if attr is not None:
@@ -184,7 +184,9 @@ class Routes:
                 return await (self._make_marked if marked else self._make)(
                     parent, name, visitor, mode
                 )
-        raise S3Error("ServiceUnavailable", f"directory {name!r} comes and goes")
+        raise S3Error(
+            "ServiceUnavailable", f"directory {name!r} keeps being created and removed; try again"
+        )
 
     async def _make(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
         return await self.files.mkdir(
@@ -192,7 +194,7 @@ class Routes:
         )
 
     async def _make_marked(self, parent: int, name: bytes, visitor: Visitor, mode: int) -> Attr:
-        """Make a directory for keys. It is marked before it has its name, or it were an object."""
+        """Create a prefix directory, marked before it is named so it never appears as an object."""
         async with self._unfinished.name(parent, is_directory=True) as unfinished:
             attr = await self._make(parent, unfinished, visitor, mode)
             await folders.mark_made(self.files, attr)
@@ -202,17 +204,17 @@ class Routes:
         return attr
 
     async def is_vacant(self, attr: Attr) -> bool:
-        """Tell whether a directory is empty, after removing the names that dead gateways left."""
+        """Return whether a directory is empty, after removing abandoned temporary entries."""
         if attr.size > LEFT_MAX:
             return False
         try:
             entries = await self.entries(attr.ino, unfinished=True) if attr.size else []
             return await self._unfinished.sweep(attr.ino, entries, self._clock.time_ns())
         except FsError:
-            return False  # it has gone
+            return False  # the directory was removed
 
     async def try_rmdir(self, place: Place, visitor: Visitor) -> bool:
-        """Remove a directory; False when it is in use, gone, or not the visitor's to remove."""
+        """Remove a directory; return False if it is not empty, missing or not permitted."""
         try:
             await self.files.rmdir(*place, caller=visitor.caller)
         except FsError:
@@ -221,9 +223,9 @@ class Routes:
 
 
 async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
-    """Do work that begins at a bucket; again when a file or directory that it found has gone.
+    """Run a bucket operation, retrying when a file or directory disappears (ENOENT).
 
-    Objects are replaced, and directories go with their last key, between any two steps.
+    Between any two steps, an object may be replaced or a directory removed with its last key.
     """
     for _ in range(TRIES):
         with unless(errno.ENOENT):
@@ -233,7 +235,7 @@ async def anew(work: Callable[[], Awaitable[_T]]) -> _T:
 
 @contextmanager
 def unless(*numbers: int) -> Iterator[None]:
-    """Let some errnos pass: somebody else did it."""
+    """Suppress an FsError with one of these errno values, typically from a lost race."""
     try:
         yield
     except FsError as error:
@@ -242,5 +244,5 @@ def unless(*numbers: int) -> Iterator[None]:
 
 
 def busy() -> S3Error:
-    """Give the error for an object that was another at each of `TRIES` looks."""
-    return S3Error("ServiceUnavailable", "others change this object all the time; try again")
+    """Return the S3 error for an object that changed during every retry."""
+    return S3Error("ServiceUnavailable", "concurrent requests keep changing this object; try again")

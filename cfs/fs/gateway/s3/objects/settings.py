@@ -1,9 +1,9 @@
-"""What the owner of a bucket has said about it by S3: attributes of its directory, in JSON.
+"""S3 bucket settings, stored as JSON in extended attributes of the bucket's directory.
 
     trusted.s3.NAME   a field of `Settings`
 
-Each has its own, so that two that are set at the same moment both hold. Only root can set it on a
-mount (`trusted.`), for it may let others in.
+Each setting has its own attribute, so concurrent changes to different settings both persist. A
+setting can grant access, so only root can set it on a mount (`trusted.`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ DAY_MS = 86_400_000
 
 
 class CorsRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Which pages of other sites may ask for what."""
+    """A bucket's CORS rule: the allowed origins, methods and headers."""
 
     origins: tuple[str, ...]
     methods: tuple[str, ...]
@@ -37,34 +37,34 @@ class CorsRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ExpiryRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Which objects go by themselves, and when."""
+    """A bucket's lifecycle rule: which objects expire, and when."""
 
     id: str = ""
     enabled: bool = True
     prefix: str = ""
     tags: dict[str, str] = {}
     larger: int = 0
-    """Objects of more bytes only."""
+    """Match only objects larger than this many bytes."""
     not_empty: bool = False
-    """Objects of more than 0 bytes only, which `larger` cannot say."""
+    """Match only non-empty objects, which `larger` cannot express."""
     smaller: int = 0
-    """Objects of fewer bytes only; 0: of any size."""
+    """Match only objects smaller than this many bytes; 0 means no limit."""
     days: int = 0
-    """After their last change; 0: never by age."""
+    """Expire objects this many days after their last change; 0 disables this."""
     date_ms: int = 0
-    """All that is there from then on; 0: never by date."""
+    """Expire all matching objects from this date; 0 disables this."""
     markers: bool = False
-    """The marker of a removal that has no older versions behind it."""
+    """Remove delete markers that have no noncurrent versions left."""
     versions_days: int = 0
-    """Older versions, after they were replaced."""
+    """Expire versions this many days after they become noncurrent."""
     versions_kept: int = 0
-    """The newest of them, however old."""
+    """Number of newest noncurrent versions to keep regardless of age."""
     uploads_days: int = 0
-    """Uploads that nobody ends, after their begin."""
+    """Abort incomplete multipart uploads this many days after they start."""
     old_form: bool = False
-    """Sent with its prefix outside of a filter; given back so."""
+    """The rule was sent with its Prefix outside a Filter, and is returned in that form."""
     author: Caller | None = None
-    """The user who set it, and as whom it is applied; None in what earlier releases wrote."""
+    """The credentials of the rule's author, used to apply it; None from earlier releases."""
 
 
 class PolicyAuthor(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,40 +93,40 @@ class LockConfiguration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 class Settings(msgspec.Struct, kw_only=True):
-    """All of it; what is empty was not said."""
+    """All S3 settings of a bucket. Empty fields are not configured."""
 
     cors: list[CorsRule] = []
     expiry: list[ExpiryRule] = []
     policy: str = ""
-    """As it was sent."""
+    """The bucket policy's JSON text, as the client sent it."""
     author: PolicyAuthor | None = None
     block: PublicAccessBlock = PublicAccessBlock()
     ownership: str = ""
-    """Of new objects, as S3 names it."""
+    """The S3 object ownership setting, such as `BucketOwnerEnforced`."""
     region: str = ""
     lock: LockConfiguration | None = None
     tags: dict[str, str] = {}
     versioning: str = ""
-    """`Enabled`, `Suspended`, or nothing: never asked for."""
+    """The versioning status: `Enabled`, `Suspended`, or empty if never configured."""
     swept_ms: int = 0
-    """When `expiry` was last looked after."""
+    """When the lifecycle rules were last applied."""
 
 
-_NOTHING = Settings()
+_DEFAULTS = Settings()
 _DECODERS = {
     field.name: msgspec.json.Decoder(field.type) for field in msgspec.structs.fields(Settings)
 }
 
 
 async def read_settings(files: Files, ino: int) -> Settings:
-    """Give the settings of a bucket's directory.
+    """Read the S3 settings from a bucket's directory.
 
-    Raises Corrupt for one that cannot be read: passed over, a policy would deny nothing.
+    Raises Corrupt for an undecodable setting, because an ignored policy would deny nothing.
     """
-    there = await files.listxattr(ino)
+    attributes = await files.listxattr(ino)
     settings = Settings()
     for name, decoder in _DECODERS.items():
-        if PREFIX + name.encode() in there:
+        if PREFIX + name.encode() in attributes:
             value = await files.find_xattr(ino, PREFIX + name.encode())
             try:
                 if value is not None:
@@ -140,7 +140,7 @@ async def read_settings(files: Files, ino: int) -> Settings:
 
 
 async def show_settings(files: Files, bucket: Bucket) -> Settings:
-    """Give the settings to a visitor who may read the bucket's directory. Raises AccessDenied."""
+    """Return a bucket's settings if the requester may read it. Raises AccessDenied."""
     attr, caller = await files.getattr(bucket.ino), bucket.visitor.caller
     if bucket.visitor.uid != attr.uid:
         access.check(attr, caller, access.READ)
@@ -148,9 +148,9 @@ async def show_settings(files: Files, bucket: Bucket) -> Settings:
 
 
 def check_size(encoded: bytes) -> None:
-    """Refuse a setting that no attribute holds. Raises EntityTooLarge."""
+    """Refuse a bucket setting too large for an extended attribute. Raises EntityTooLarge."""
     if len(encoded) > XATTR_BYTES_MAX:
-        raise S3Error("EntityTooLarge", "a setting of a bucket has 64 KiB at most")
+        raise S3Error("EntityTooLarge", "the bucket setting exceeds the limit of 64 KiB")
 
 
 async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
@@ -158,13 +158,13 @@ async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> 
     attr = await files.getattr(bucket.ino)
     visitor = bucket.visitor
     if visitor.caller is not None and visitor.uid != attr.uid:
-        raise S3Error("AccessDenied", f"bucket {bucket.name} is another user's")
+        raise S3Error("AccessDenied", f"bucket {bucket.name} belongs to another user")
     if name == "expiry":
         author = visitor.caller or Caller()
         value = [msgspec.structs.replace(rule, author=author) for rule in value]
     encoded = msgspec.json.encode(value)
     check_size(encoded)
-    if value != getattr(_NOTHING, name):
+    if value != getattr(_DEFAULTS, name):
         await files.setxattr(bucket.ino, PREFIX + name.encode(), encoded)
     elif await files.find_xattr(bucket.ino, PREFIX + name.encode()) is not None:
         await files.removexattr(bucket.ino, PREFIX + name.encode())

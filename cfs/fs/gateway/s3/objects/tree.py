@@ -19,7 +19,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import folders, keys
 from cfs.fs.gateway.s3.objects.areas import Areas
 
-# ruff: noqa: PLC0414 - these names are given on
+# ruff: noqa: PLC0414 - these names are re-exported
 from cfs.fs.gateway.s3.objects.routes import ITSELF as ITSELF
 from cfs.fs.gateway.s3.objects.routes import LEFT_MAX, Routes
 from cfs.fs.gateway.s3.objects.routes import TRIES as TRIES
@@ -36,52 +36,58 @@ from cfs.net.ports import Entropy, WallClock
 
 
 class Spot(NamedTuple):
-    """Where an object is to be."""
+    """The directory entry under which an object will be stored."""
 
     parent: int
     name: bytes
     owner: Visitor
-    """Whose the file is to be."""
+    """The owner of the new file."""
     caller: Caller | None
-    """On whose behalf the directory is changed."""
+    """The credentials used to modify the parent directory."""
     keep: Callable[[Attr], Awaitable[None]] | None = None
-    """Sees to what is replaced, before that loses its name."""
+    """Callback that preserves the replaced object as a version before it is unlinked."""
     route: Route | None = None
-    """Of the key. None: the file is a part or a delete marker, which only its owner may read."""
+    """The key's resolved path; None for a part or delete marker, private to its owner."""
     occupied: bool = False
-    """The spot is right only while a file has the name: new files belong elsewhere."""
+    """The location is valid only for replacing an existing file; new files go elsewhere."""
 
 
 class Goal(NamedTuple):
-    """How to get to the spot of an object; asked again when others have changed the way."""
+    """Callbacks that locate and set up a new object; called again after concurrent changes."""
 
     find: Callable[[], Awaitable[Spot]]
-    """Gives the spot, and makes the directories that lead there."""
+    """Callback that returns the object's location, creating its parent directories."""
     near: Callable[[], Awaitable[Spot]] | None = None
-    """Gives it without making any; see `Tree.near`. None: `find` makes none that shows."""
+    """Callback that returns a provisional location without creating directories.
+
+    See `Tree.near`. None if `find` creates no visible directories.
+    """
     leave: Callable[[], Awaitable[None]] | None = None
-    """Removes what `find` has made, if no object came."""
+    """Callback that removes the newly created directories if storing the object fails."""
     prepare: Callable[[Attr, Attr | None], Awaitable[None]] | None = None
-    """Changes the new file after `inheritance`, before it has its name; also gets the old one."""
+    """Callback that adjusts the new file before it is named; also receives the replaced one.
+
+    It runs after `inheritance`.
+    """
     finish: Callable[[Attr], Awaitable[None]] | None = None
-    """Locks the file once it is durable under its name."""
+    """Callback that applies Object Lock once the file is durable under its name."""
 
 
 class Found(NamedTuple):
-    """An object, or a version of it."""
+    """The file that stores an S3 object or version, with its directory entry."""
 
     place: Place
     attr: Attr
     caller: Caller | None
-    """On whose behalf the directory of `place` is changed."""
+    """The credentials used to modify the file's parent directory."""
     aside: bool = False
-    """It is in a hidden area."""
+    """The object's file is stored in a hidden directory."""
     older: bool = False
-    """It is not the current version."""
+    """The file is a noncurrent version."""
 
 
 class Tree(Routes):
-    """The files below buckets."""
+    """Finds, places and removes the files that store S3 objects."""
 
     def __init__(
         self, files: Files, clock: WallClock | None = None, entropy: Entropy | None = None
@@ -105,9 +111,9 @@ class Tree(Routes):
         An empty directory may be an object, too (`folders`): of no bytes, its key ending with `/`.
         """
         route = await self.route(bucket, key)
-        found = await self._look(bucket, route)
+        found = await self._lookup(bucket, route)
         if found is None and await self._has_changed(route.guard):  # it may have left an area
-            found = await self._look(bucket, await self.route(bucket, key))
+            found = await self._lookup(bucket, await self.route(bucket, key))
         return found
 
     async def _has_changed(self, directory: Attr) -> bool:
@@ -115,7 +121,7 @@ class Tree(Routes):
             return (await self.files.getattr(directory.ino)).data_version != directory.data_version
         return True
 
-    async def _look(self, bucket: Bucket, route: Route) -> Found | None:
+    async def _lookup(self, bucket: Bucket, route: Route) -> Found | None:
         visitor, guard = bucket.visitor, route.guard
         if route.is_complete:
             name, attr = await self.step(guard.ino, route.parts[-1], visitor)
@@ -130,32 +136,33 @@ class Tree(Routes):
         return None
 
     async def _hidden(self, bucket: Bucket, route: Route) -> list[Found]:
-        """Find the files of a key in areas. Only races and renames leave more than one."""
-        found = []
+        """Find a key's files in hidden areas. Only races and renames leave more than one."""
+        matches = []
         async for area, rest in self.areas.on(bucket, route):
             *names, last = keys.names_aside(rest)
             parent = await self.areas.directory(area, [keys.KEYS, *names])
             attr = None if parent is None else await self.child(parent, last, area.visitor)
             if parent is not None and attr is not None and stat.S_ISREG(attr.mode):
-                found.append(Found(Place(parent, last), attr, area.visitor.caller, aside=True))
-        return found
+                matches.append(Found(Place(parent, last), attr, area.visitor.caller, aside=True))
+        return matches
 
-    # --- making
+    # --- creating
 
     async def check_writable(self, bucket: Bucket, key: bytes) -> Route:
-        """Refuse a key whose object the visitor may not make or remove. Raises AccessDenied."""
+        """Check that the requester may create or delete a key's object. Raises AccessDenied."""
         route = await anew(partial(self.route, bucket, key))
         route.check_addition(bucket.visitor.caller)
         return route
 
     async def near(self, bucket: Bucket, key: bytes) -> Spot:
-        """Give where an object is; of a new one a directory to inherit from, and no name.
+        """Return an existing object's location, or the directory that a new one inherits from.
 
-        Makes nothing. Raises AccessDenied; ENOENT when something went meanwhile.
+        In the second case the name is empty. Creates nothing. Raises AccessDenied, or ENOENT after
+        a concurrent removal.
         """
         visitor = bucket.visitor
         route = await self.check_writable(bucket, key)
-        found = await self._look(bucket, route)
+        found = await self._lookup(bucket, route)
         if found is not None and stat.S_ISREG(found.attr.mode):
             return Spot(*found.place, visitor, found.caller, route=route)
         if not self.files.annexes.available and not all(map(keys.is_part, route.parts)):
@@ -163,22 +170,22 @@ class Tree(Routes):
         return Spot(route.guard.ino, b"", visitor, visitor.caller, route=route)
 
     async def place(self, bucket: Bucket, key: bytes) -> Spot:
-        """Give where an object is to be; its directories are there on return."""
+        """Return the location for storing an object, creating its parent directories."""
         return await anew(partial(self._place, bucket, key))
 
     async def _place(self, bucket: Bucket, key: bytes) -> Spot:
         route = await self.route(bucket, key, make=True)
-        found = await self._look(bucket, route)
+        found = await self._lookup(bucket, route)
         if found is None or stat.S_ISDIR(found.attr.mode):
             return await self.new_spot(bucket, route)
         return Spot(*found.place, bucket.visitor, found.caller, route=route, occupied=found.aside)
 
     async def new_spot(self, bucket: Bucket, route: Route) -> Spot:
-        """Return the place that a new object gets. The caller has checked permissions."""
+        """Return the location for a new object. The caller has checked permissions."""
         visitor, parent, last = bucket.visitor, route.guard.ino, route.parts[-1]
         if route.is_complete and keys.is_part(last):
-            there = await self.child(parent, last, visitor)
-            if there is None or stat.S_ISREG(there.mode):
+            existing = await self.child(parent, last, visitor)
+            if existing is None or stat.S_ISREG(existing.mode):
                 return Spot(parent, last, visitor, visitor.caller, route=route)
         area, rest = await self.areas.home(bucket, route)
         *names, last = keys.names_aside(rest)
@@ -188,7 +195,7 @@ class Tree(Routes):
     # --- removing
 
     async def check_removable(self, bucket: Bucket, key: bytes, found: Found) -> Route:
-        """Refuse to remove an object or a version. Raises AccessDenied."""
+        """Check that the requester may delete an object or version. Raises AccessDenied."""
         route, caller = await self.route(bucket, key), bucket.visitor.caller
         if found.aside:
             route.check_removal(found.attr, caller)
@@ -199,9 +206,9 @@ class Tree(Routes):
         return route
 
     async def remove_found(self, bucket: Bucket, key: bytes, found: Found) -> bool:
-        """Remove this file of a key and no other; False: it does not have the name any more.
+        """Delete exactly this file of a key; return False if it was already replaced or removed.
 
-        Directories made for keys go with it if they are empty then.
+        Directories that the gateway created for the key are removed if they become empty.
         """
         route = await self.check_removable(bucket, key, found)
         for hidden in await self._hidden(bucket, route):
@@ -229,10 +236,11 @@ class Tree(Routes):
     async def leave(
         self, bucket: Bucket, key: bytes, *, deleted: bool = False, emptied: bool = False
     ) -> None:
-        """Remove the directories of a key that hold nothing any more, hidden and visible.
+        """Remove the empty directories on a key's path, both hidden and visible.
 
-        `deleted`: the request deletes the key, so a directory that the key names goes whoever made
-        it. `emptied`: a file was removed, which must not turn its directory into an object.
+        `deleted` means that the request deletes the key, so a directory that the key names is
+        removed regardless of its creator. `emptied` means that a file was removed, which must not
+        turn its directory into an object.
         """
         route = await self.route(bucket, key)
         async for area, rest in self.areas.on(bucket, route):
@@ -254,7 +262,7 @@ class Tree(Routes):
     async def _clear(
         self, bucket: Bucket, key: bytes, place: Place, attr: Attr, *, named: bool
     ) -> bool:
-        """Remove a directory that is empty and has no key of its own; tell whether it went."""
+        """Remove an empty directory that has no key of its own; return whether it was removed."""
         if not stat.S_ISDIR(attr.mode) or attr.size > LEFT_MAX:
             return False
         if not named and not await folders.is_disposable(self.files, attr):
@@ -272,5 +280,5 @@ class Tree(Routes):
 
 
 def _is_folder(route: Route) -> bool:
-    """Tell whether a key ends with `/` and names a directory that exists."""
+    """Return whether a key ends with `/` and names an existing directory."""
     return route.is_complete and not route.parts[-1]

@@ -1,7 +1,7 @@
-"""Names (`.s3~ID`) under which a file or directory is made ready, beside the place it is to take.
+"""Temporary names (`.s3~ID`) under which files and directories are built before a rename.
 
-No key leads to one and no listing shows it, so a gateway may die at any step: what it leaves is
-never taken for an object. A request whose name is swept away begins anew.
+No key resolves to such a name and no listing shows it, so a gateway may crash at any step without
+leaving a partial object. A request whose temporary name is cleaned up retries.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from cfs.fs.gateway.s3.objects import keys
 from cfs.net.ports import Entropy
 
 LEFT_NS = 60 * 10**9
-"""A name is in use for a few operations, never while a body comes: one so old was left."""
+"""Age at which a temporary name counts as abandoned.
+
+A name is used for only a few operations, and never while a request body is being received.
+"""
 
 
 class Unfinished:
-    """Gives such names, and takes them away."""
+    """Allocates temporary file names and removes abandoned ones."""
 
     def __init__(self, files: Files, entropy: Entropy) -> None:
         self._files = files
@@ -29,7 +32,7 @@ class Unfinished:
 
     @asynccontextmanager
     async def name(self, parent: int, *, is_directory: bool = False) -> AsyncIterator[bytes]:
-        """Give a new name in a directory; what has it goes if the block fails."""
+        """Yield a new temporary name in a directory, and remove its entry if the block fails."""
         name = keys.UNFINISHED + self._entropy.random_bytes(8).hex().encode()
         try:
             yield name
@@ -41,7 +44,10 @@ class Unfinished:
     async def sweep(
         self, parent: int, entries: Sequence[tuple[bytes, int, bool]], now_ns: int
     ) -> bool:
-        """Remove entries if all are names that were left; tell whether they were. Raises ENOENT."""
+        """Remove entries if all are abandoned temporaries; return whether they were.
+
+        Raises ENOENT.
+        """
         if not all(name.startswith(keys.UNFINISHED) for name, _, _ in entries):
             return False
         for name, ino, is_directory in entries:

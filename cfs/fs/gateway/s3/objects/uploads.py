@@ -1,13 +1,13 @@
-"""Objects that come in parts: each part a file, joined by reference.
+"""Multipart uploads: each part is a file, and parts are concatenated by reference.
 
-    uploads/ID/          in the area of the bucket's directory (`areas`); its attribute
-                         `user.s3.upload` says of what
+    uploads/ID/          in the hidden area of the bucket's directory (`areas`); its attribute
+                         `user.s3.upload` describes the upload
     uploads/ID/00001     a part, a file that only the upload's owner may read
 
-Every gateway can go on with an upload, after any restart. What is left of one that nobody ends
-stays until it is aborted. Only the user who began an upload adds to it or completes it; a user who
-could remove that user's file from the key's directory may abort it. A file lock on the upload's
-directory lets one request at a time end it.
+Any gateway can continue an upload, even after a restart. An incomplete upload stays until it is
+aborted. Only its initiator may add parts or complete it; any user who could remove the initiator's
+file from the key's directory may abort it. A file lock on the upload's directory serialises
+completion and abort.
 """
 
 from __future__ import annotations
@@ -55,30 +55,30 @@ from cfs.net.tasks import run_all
 
 XATTR = b"user.s3.upload"
 PART_BYTES_MIN = 5 << 20
-"""Of all parts but the last."""
+"""The minimum size of every upload part except the last."""
 ID_CHARACTERS = 32
 QUICK_PARTS_MAX = 1000
 QUICK_BYTES_MAX = 16 << 30
-"""Either is joined within some ten seconds."""
+"""Uploads within this size and `QUICK_PARTS_MAX` complete in about ten seconds."""
 AT_ONCE = 64
 
 
 class Record(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What an upload is of."""
+    """The stored description of a multipart upload."""
 
     key: str
-    """Quoted, as in an address."""
+    """The object key, percent-encoded."""
     user: str
     notes: Notes
     algorithm: str = ""
-    """The checksum that parts are to have."""
+    """The checksum algorithm for the upload's parts."""
     composite: bool = False
     uid: int | None = None
-    """Of the user who began it; None in what earlier releases wrote, where `user` counts."""
+    """The initiator's uid; None in records from earlier releases, which rely on `user`."""
 
 
 class Upload(NamedTuple):
-    """An upload that was begun."""
+    """A multipart upload in progress."""
 
     id: str
     directory: Attr
@@ -87,18 +87,18 @@ class Upload(NamedTuple):
 
     @property
     def key(self) -> bytes:
-        """Of the object that it is to be."""
+        """The key of the object being uploaded."""
         return unquote_to_bytes(self.record.key)
 
     def is_of(self, visitor: Visitor, user: str = "") -> bool:
-        """Tell whether a visitor, whose access key names `user`, began it or is root."""
+        """Return whether a requester is root or the upload's initiator, by uid or `user` name."""
         if self.record.uid is None and user and user == self.record.user:
             return True
         return visitor.caller is None or visitor.uid == self.record.uid
 
 
 class Part(NamedTuple):
-    """A part that has come."""
+    """A stored part of a multipart upload."""
 
     number: int
     attr: Attr
@@ -106,7 +106,7 @@ class Part(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """A part as it is named to be joined."""
+    """A part as listed in a `CompleteMultipartUpload` request."""
 
     number: int
     etag: str
@@ -117,7 +117,7 @@ _DECODER = msgspec.json.Decoder(Record)
 
 
 class Join(NamedTuple):
-    """The parts that are to become an object, what is noted of it, and where it is to be."""
+    """The plan for completing a multipart upload: parts, object metadata and destination."""
 
     upload: Upload
     parts: list[Part]
@@ -126,12 +126,12 @@ class Join(NamedTuple):
 
     @property
     def is_slow(self) -> bool:
-        """Tell whether joining may take longer than a client waits."""
+        """Whether completing the upload may take longer than a client's timeout."""
         return len(self.parts) > QUICK_PARTS_MAX or sum(self.notes.parts) > QUICK_BYTES_MAX
 
 
 class Uploads:
-    """The uploads of one file system."""
+    """Manages the multipart uploads of one file system."""
 
     def __init__(self, tree: Tree, writer: Writer, versions: Versions, entropy: Entropy) -> None:
         self._tree = tree
@@ -142,7 +142,7 @@ class Uploads:
         self._owners = itertools.count(1)
 
     async def begin(self, bucket: Bucket, key: bytes, record: Record) -> str:
-        """Begin an upload; give its id. Raises AccessDenied."""
+        """Start a multipart upload and return its id. Raises AccessDenied."""
         await self._tree.check_writable(bucket, key)
         upload = self._entropy.random_bytes(ID_CHARACTERS // 2).hex()
         record.uid = bucket.visitor.uid
@@ -157,13 +157,13 @@ class Uploads:
         return upload
 
     async def find(self, bucket: Bucket, upload: str, key: bytes | None = None) -> Upload:
-        """Find an upload, of a key if one is given. Raises NoSuchUpload."""
+        """Find a multipart upload by id, optionally checking its key. Raises NoSuchUpload."""
         if len(upload) == ID_CHARACTERS and is_word(upload):
             async for area in self._tree.areas.of(bucket):
                 ino = await self._tree.areas.directory(area, [keys.UPLOADS, upload.encode()])
-                found = None if ino is None else await self._read(area, upload, ino)
-                if found is not None and key in {None, found.key}:
-                    return found
+                candidate = None if ino is None else await self._read(area, upload, ino)
+                if candidate is not None and key in {None, candidate.key}:
+                    return candidate
         raise S3Error("NoSuchUpload", f"there is no upload {upload}: it was completed or aborted")
 
     async def _read(self, area: Area, upload: str, ino: int) -> Upload | None:
@@ -171,28 +171,28 @@ class Uploads:
             attr = await self._files.getattr(ino)
             record = _DECODER.decode(await self._files.getxattr(ino, XATTR))
         except (FsError, *UNREADABLE):
-            return None  # it ends at this moment
+            return None  # it is being completed or aborted
         return Upload(upload, attr, record, area)
 
     async def all(self, bucket: Bucket) -> list[Upload]:
-        """List the uploads whose keys the visitor could list, and the visitor's own.
+        """List the requester's own multipart uploads and those whose keys it could list.
 
-        They come by key and age.
+        The result is sorted by key and age.
         """
-        found: dict[str, Upload] = {}
+        by_id: dict[str, Upload] = {}
 
         async def read(entry: tuple[Area, str, int]) -> None:
             upload = await self._read(*entry)
             if upload is not None and await self._may_see(bucket, upload):
-                found[upload.id] = upload
+                by_id[upload.id] = upload
 
         async for area in self._tree.areas.of(bucket):
             ino = await self._tree.areas.directory(area, [keys.UPLOADS])
             with unless(errno.ENOENT):
                 entries = [] if ino is None else await self._tree.entries(ino)
-                named = [(area, name.decode(), one) for name, one, _ in entries if name.isascii()]
+                named = [(area, name.decode(), item) for name, item, _ in entries if name.isascii()]
                 await run_all(read, named, at_once=AT_ONCE)
-        return sorted(found.values(), key=lambda one: (one.key, one.directory.btime_ns, one.id))
+        return sorted(by_id.values(), key=lambda item: (item.key, item.directory.btime_ns, item.id))
 
     async def _may_see(self, bucket: Bucket, upload: Upload) -> bool:
         if upload.is_of(bucket.visitor):
@@ -204,7 +204,7 @@ class Uploads:
         return False
 
     async def check_removable(self, bucket: Bucket, upload: Upload) -> None:
-        """Refuse a visitor who could not remove the object of an upload. Raises AccessDenied."""
+        """Check that the requester could delete an upload's object. Raises AccessDenied."""
         route = await self._tree.route(bucket, upload.key)
         as_file = msgspec.structs.replace(upload.directory, uid=upload.record.uid or 0)
         route.check_removal(as_file, bucket.visitor.caller)
@@ -212,9 +212,9 @@ class Uploads:
     # --- parts
 
     def goal(self, bucket: Bucket, upload: Upload, number: int) -> Goal:
-        """Say where a part is to be. Raises InvalidArgument."""
+        """Return the destination for one part of an upload. Raises InvalidArgument."""
         if not 1 <= number <= PARTS_MAX:
-            raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
+            raise S3Error("InvalidArgument", f"the part number must be between 1 and {PARTS_MAX}")
 
         async def find() -> Spot:
             now, owner = await self.find(bucket, upload.id), bucket.visitor
@@ -225,38 +225,41 @@ class Uploads:
         return Goal(find)
 
     async def parts(self, upload: Upload) -> list[Part]:
-        """List the parts that have come, in order."""
-        found: list[Part] = []
+        """List an upload's stored parts by part number."""
+        parts: list[Part] = []
 
         async def read(entry: tuple[bytes, int, bool]) -> None:
             attr = await self._files.getattr(entry[1])
             number = read_decimal(entry[0].decode("latin-1"))
             if stat.S_ISREG(attr.mode) and number is not None:
-                found.append(Part(number, attr, await read_notes(self._files, attr)))
+                parts.append(Part(number, attr, await read_notes(self._files, attr)))
 
         await run_all(read, await self._tree.entries(upload.directory.ino), at_once=AT_ONCE)
-        return sorted(found, key=lambda part: part.number)
+        return sorted(parts, key=lambda part: part.number)
 
-    # --- ending
+    # --- completing and aborting
 
     async def plan(
         self, bucket: Bucket, upload: Upload, wanted: list[Wanted], expected: str = ""
     ) -> Join:
-        """Choose and check the parts of the object. Raises S3Error.
+        """Select and validate the parts for completing an upload. Raises S3Error.
 
-        `expected`: the checksum that the whole is to have, in base64.
+        `expected` is the base64 checksum that the complete object must have.
         """
         parts = chosen(wanted, await self.parts(upload))
-        notes = self._notes(upload.record, parts)
+        notes = self._combined_metadata(upload.record, parts)
         name = upload.record.algorithm
         if expected and name and notes.checksum.get(name, expected) != expected:
-            raise S3Error("BadDigest", f"the parts do not give the {name.upper()} that is expected")
+            raise S3Error(
+                "BadDigest",
+                f"the combined {name.upper()} of the parts does not match the expected checksum",
+            )
         goal = await self._versions.begin(bucket, upload.key, notes)
         notes.upload = upload.id
         return Join(upload, parts, notes, goal)
 
     async def complete(self, bucket: Bucket, join: Join, conditions: Mapping[str, str]) -> Stored:
-        """Join parts to an object; then the upload is over. Raises S3Error."""
+        """Concatenate an upload's parts into the object and remove the upload. Raises S3Error."""
 
         async def fill(handle: int) -> Notes:
             at = 0
@@ -266,7 +269,7 @@ class Uploads:
                 at += part.attr.size
             return join.notes
 
-        async with self._alone(join.upload):
+        async with self._locked(join.upload):
             upload = await self.find(bucket, join.upload.id)
             if attr := await self._stored(bucket, upload):  # by a gateway that then died
                 if join.goal.finish is not None:
@@ -286,8 +289,8 @@ class Uploads:
         return None
 
     @asynccontextmanager
-    async def _alone(self, upload: Upload) -> AsyncIterator[None]:
-        """Wait until no other request of any gateway is ending an upload. Raises NoSuchUpload."""
+    async def _locked(self, upload: Upload) -> AsyncIterator[None]:
+        """Lock an upload against completion or abort by any gateway. Raises NoSuchUpload."""
         lock = partial(self._files.setlk, upload.directory.ino, next(self._owners), 0, 0)
         try:
             try:
@@ -295,7 +298,9 @@ class Uploads:
             except FsError as error:
                 if error.errno != errno.ENOENT:
                     raise
-                raise S3Error("NoSuchUpload", f"upload {upload.id} has just ended") from None
+                raise S3Error(
+                    "NoSuchUpload", f"upload {upload.id} was just completed or aborted"
+                ) from None
             yield
         finally:
             with trio.CancelScope(shield=True), suppress(CfsError):
@@ -314,8 +319,8 @@ class Uploads:
                 await run_all(partial(annexes.set_exempt, exempt=False), inos, at_once=AT_ONCE)
             raise
 
-    def _notes(self, record: Record, parts: list[Part]) -> Notes:
-        """Give what is to be noted of the whole."""
+    def _combined_metadata(self, record: Record, parts: list[Part]) -> Notes:
+        """Compute the metadata of a multipart object from its parts."""
         notes, name = record.notes, record.algorithm
         notes.etag = checksum_join.joined_etag([part.notes.etag for part in parts])
         notes.parts = [part.attr.size for part in parts]
@@ -336,10 +341,10 @@ class Uploads:
         return notes
 
     async def abort(self, bucket: Bucket, upload: Upload, user: str = "") -> None:
-        """End an upload without an object. Raises AccessDenied, NoSuchUpload."""
+        """Abort a multipart upload. Raises AccessDenied, NoSuchUpload."""
         if not upload.is_of(bucket.visitor, user):
             await self.check_removable(bucket, upload)
-        async with self._alone(upload):
+        async with self._locked(upload):
             await self.remove(await self.find(bucket, upload.id))
 
     async def remove(self, upload: Upload) -> None:
@@ -359,56 +364,59 @@ class Uploads:
         await self._files.sync_names()
 
     async def end_if_alone(self, bucket: Bucket) -> bool:
-        """End the uploads of a bucket without objects, and empty it; tell whether it was one."""
+        """If a bucket has no objects, abort its uploads, empty it and return True."""
         areas = self._tree.areas
         uploads = {await areas.directory(area, [keys.UPLOADS]) async for area in areas.of(bucket)}
         if await leftovers.find(self._tree, bucket, but=uploads) is None:
             return False
         for upload in await self.all(bucket):
-            with suppress(S3Error):  # it has ended meanwhile
+            with suppress(S3Error):  # already completed or aborted
                 await self.abort(bucket, upload)
         await leftovers.remove(self._tree, bucket)
         return True
 
 
-def chosen(wanted: list[Wanted], there: list[Part]) -> list[Part]:
-    """Give the parts that are named to be joined. Raises InvalidPart and its like."""
+def chosen(wanted: list[Wanted], stored: list[Part]) -> list[Part]:
+    """Return the stored parts that a completion request lists. Raises S3Error if invalid."""
     if not wanted:
-        raise S3Error("MalformedXML", "name the parts that are to be joined")
-    if any(one.number >= other.number for one, other in itertools.pairwise(wanted)):
-        raise S3Error("InvalidPartOrder", "parts are named in the order of their numbers")
-    known = {part.number: part for part in there}
-    found = []
+        raise S3Error("MalformedXML", "the request must list at least one part")
+    if any(first.number >= second.number for first, second in itertools.pairwise(wanted)):
+        raise S3Error("InvalidPartOrder", "parts must be listed in ascending order of part number")
+    by_number = {part.number: part for part in stored}
+    selected = []
     for number, etag, checksum in wanted:
-        part = known.get(number)
+        part = by_number.get(number)
         if part is None or part.notes.etag != etag.strip('"'):
-            raise S3Error("InvalidPart", f"part {number} has not come, or has another ETag")
+            raise S3Error("InvalidPart", f"part {number} was not uploaded, or has a different ETag")
         for name, value in checksum.items():
             if part.notes.checksum.get(name, value) != value:
-                raise S3Error("InvalidPart", f"part {number} has another {name.upper()}")
-        found.append(part)
-    small = next((part for part in found[:-1] if part.attr.size < PART_BYTES_MIN), None)
+                raise S3Error("InvalidPart", f"part {number} has a different {name.upper()}")
+        selected.append(part)
+    small = next((part for part in selected[:-1] if part.attr.size < PART_BYTES_MIN), None)
     if small is not None:
         raise S3Error(
-            "EntityTooSmall", f"all parts but the last have {PART_BYTES_MIN} bytes at least",
-            ProposedSize=str(small.attr.size), MinSizeAllowed=str(PART_BYTES_MIN),
-            PartNumber=str(small.number), ETag=small.notes.etag,
-        )  # fmt: skip
-    return found
+            "EntityTooSmall",
+            f"every part except the last must have at least {PART_BYTES_MIN} bytes",
+            ProposedSize=str(small.attr.size),
+            MinSizeAllowed=str(PART_BYTES_MIN),
+            PartNumber=str(small.number),
+            ETag=small.notes.etag,
+        )
+    return selected
 
 
 def record_of(key: bytes, user: str, notes: Notes, headers: Mapping[str, str]) -> Record:
-    """Take from a request what an upload is to be. Raises S3Error."""
+    """Build the record of a new multipart upload from its request. Raises S3Error."""
     name = headers.get("x-amz-checksum-algorithm", "").lower()
     if name:
         digests.make(name)
     kind = headers.get("x-amz-checksum-type", "").upper()
-    usual = "FULL_OBJECT" if name == "crc64nvme" else "COMPOSITE"
-    kind = kind or usual
+    default = "FULL_OBJECT" if name == "crc64nvme" else "COMPOSITE"
+    kind = kind or default
     if kind not in {"FULL_OBJECT", "COMPOSITE"} or (
         name and (name if kind == "FULL_OBJECT" else "") not in {"", *checksum_join.JOINED}
     ):
-        raise S3Error("InvalidRequest", f"a {name.upper()} cannot be of the type {kind}")
+        raise S3Error("InvalidRequest", f"{name.upper()} does not support the checksum type {kind}")
     return Record(
         key=quote(key, safe=""), user=user, notes=notes, algorithm=name,
         composite=kind == "COMPOSITE",

@@ -1,19 +1,20 @@
-"""Noncurrent versions of objects, in buckets whose owner wants them kept.
+"""Noncurrent object versions and delete markers in versioned buckets.
 
-    versions/=REST/ID     in a hidden area (`areas`): a version that was replaced or removed once
+    versions/=REST/ID     in a hidden area (`areas`): a version that was once replaced or deleted
 
-An object that is replaced or removed gets its name there before it loses the other, so it is never
-without one. Ids begin with the time, counted backwards, so that the newest comes first. What a
-program wrote, and what was put before the bucket kept versions, has the id `null`. A removal leaves
-a marker: an empty version that says so.
+An object is linked there before it is replaced or deleted, so it always has a name. Version ids
+begin with an inverted timestamp, so the newest sorts first. Files written through a mount, and
+objects stored before versioning was enabled, have the id `null`. A deletion leaves a delete marker,
+an empty version flagged as such.
 
-Any number of requests may work on one key. Each removes the very file that it looked at, and looks
-again when another has moved or removed that. A name here goes only with its version, for a request
-that is about to replace the object relies on it: so a version that is the object again has both.
+Any number of requests may work on one key. Each removes exactly the inode that it looked up, and
+retries if another request has moved or removed it. A link here is removed only when its version is
+deleted, because a request that is about to replace the object relies on it. A version that becomes
+current again therefore has both links.
 
-A user may remove a version who could remove it from the key's directory. Reading another user's
-version also needs read permission on the newest one, so that `chmod` closes a file's history too.
-Programs on a mount that change a file or remove it leave no version.
+A user may delete a version if that user could remove it from the key's directory. Reading another
+user's version also needs read permission on the newest one, so that `chmod` protects a file's
+history too. Changing or removing a file through a mount creates no version.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ ENABLED, SUSPENDED = "Enabled", "Suspended"
 _TIME_MAX = (1 << 64) - 1
 
 Condition = Callable[[Found], Awaitable[None]]
-"""Raises unless a file is one that may be removed."""
+"""Callback that raises unless an object's file may be deleted."""
 
 
 class Version(NamedTuple):
@@ -77,13 +78,13 @@ class Version(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """The name of a version in an area; the newest sorts first."""
+    """The hidden directory entry of an object version; the newest sorts first."""
 
     name: bytes
     ino: int
     parent: int
     caller: Caller | None
-    """On whose behalf the area is changed."""
+    """The credentials used to modify the version's hidden directory."""
 
     @property
     def id(self) -> str:
@@ -93,7 +94,7 @@ class Kept(NamedTuple):
 
 
 class Versions:
-    """The versions of one file system's objects."""
+    """Manages the object versions and delete markers of one file system."""
 
     def __init__(self, tree: Tree, writer: Writer, clock: WallClock, entropy: Entropy) -> None:
         self._tree = tree
@@ -105,11 +106,14 @@ class Versions:
         self._relocation = Relocation(tree)
 
     def new_id(self) -> str:
-        """Give an id that sorts before all earlier ones."""
+        """Return a new version id, which sorts before all earlier ones."""
         return f"{_TIME_MAX - self._clock.time_ns():016x}{self._entropy.random_bytes(4).hex()}"
 
     async def begin(self, bucket: Bucket, key: bytes, notes: Notes) -> Goal:
-        """Say where a new object is to be, and what becomes of the one there; name its version."""
+        """Assign a new object's version id and return its destination.
+
+        In a versioned bucket, the destination preserves the replaced object.
+        """
         versioning = (await read_settings(self._files, bucket.ino)).versioning
         notes.id = self.new_id() if versioning == ENABLED else ""
         notes.key, notes.upload = key_digest(bucket.name, key), ""
@@ -125,21 +129,24 @@ class Versions:
         return Goal(find, partial(tree.near, bucket, key), partial(tree.leave, bucket, key))
 
     async def _keep(self, bucket: Bucket, key: bytes, attr: Attr, versioning: str) -> None:
-        """Give an object that is about to lose its name another; SUSPENDED keeps no `null`."""
+        """Link an object as a noncurrent version before it is replaced or deleted.
+
+        While versioning is suspended, no `null` version is kept.
+        """
         version = (await read_notes(self._files, attr)).id
         if versioning == SUSPENDED:
-            await self._forget_null(bucket, key)
+            await self._remove_null(bucket, key)
             if not version:
                 return
-        if not version and any(one.ino == attr.ino for one in await self._kept(bucket, key)):
-            return  # under the time that it had then
+        if not version and any(entry.ino == attr.ino for entry in await self._kept(bucket, key)):
+            return  # already linked, under an earlier mtime
         name = version or f"{_TIME_MAX - attr.mtime_ns:016x}{NULL}"
         directory, _ = await self._enter(bucket, key)
         with unless(errno.EEXIST):
             await self._files.link(attr.ino, directory, name.encode())
 
     async def _enter(self, bucket: Bucket, key: bytes) -> tuple[int, Caller | None]:
-        """Return the directory for new versions of a key, and on whose behalf it is changed."""
+        """Return the directory for a key's new versions, and the credentials to modify it."""
 
         async def enter() -> tuple[int, Caller | None]:
             areas = self._tree.areas
@@ -160,24 +167,24 @@ class Versions:
         return found
 
     async def locate(self, bucket: Bucket, key: bytes, version: str) -> Found:
-        """Find a version, whether or not the visitor may read it. Raises NoSuchVersion."""
-        found = await self._look(bucket, key, version)
+        """Find an object version without checking read permission. Raises NoSuchVersion."""
+        found = await self._lookup(bucket, key, version)
         if found is None:
             raise S3Error("NoSuchVersion", f"there is no version {version} of this object")
         return found
 
     async def newest_file(self, bucket: Bucket, key: bytes) -> Attr | None:
-        """Return the newest version that is no delete marker."""
+        """Return the newest version of a key that is not a delete marker."""
         if (current := await self._tree.look(bucket, key)) is not None:
             return current.attr
-        for one in await self._kept(bucket, key):
+        for entry in await self._kept(bucket, key):
             with unless(errno.ENOENT):
-                if not await self._is_marker(one.ino):
-                    return await self._files.getattr(one.ino)
+                if not await self._is_marker(entry.ino):
+                    return await self._files.getattr(entry.ino)
         return None
 
-    async def _look(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
-        """Look where the object is first: a version leaves that place for the other."""
+    async def _lookup(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
+        """Look up a version, current first, so that one becoming noncurrent is not missed."""
         return await self._current(bucket, key, version) or await self._older(bucket, key, version)
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
@@ -188,68 +195,71 @@ class Versions:
         return None
 
     async def _older(self, bucket: Bucket, key: bytes, version: str) -> Found | None:
-        for one in await self._kept(bucket, key):
-            if one.id == version:
+        for entry in await self._kept(bucket, key):
+            if entry.id == version:
                 with unless(errno.ENOENT):
-                    attr, place = await self._files.getattr(one.ino), Place(one.parent, one.name)
-                    return Found(place, attr, one.caller, aside=True, older=True)
+                    attr, place = (
+                        await self._files.getattr(entry.ino),
+                        Place(entry.parent, entry.name),
+                    )
+                    return Found(place, attr, entry.caller, aside=True, older=True)
         return None
 
     async def _kept(self, bucket: Bucket, key: bytes) -> list[Kept]:
-        """List the names of an object's versions in all areas, newest first."""
-        tree, found = self._tree, []
+        """List the hidden directory entries of a key's versions, newest first."""
+        tree, entries = self._tree, []
         async for area, rest in tree.areas.on(bucket, await tree.route(bucket, key)):
             directory = await tree.areas.directory(area, [keys.OLDER, *keys.names_aside(rest)])
             if directory is None:
                 continue
-            with unless(errno.ENOENT):  # it goes with its last version
-                found += [
+            with unless(errno.ENOENT):  # the directory is removed with its last version
+                entries += [
                     Kept(name, ino, directory, area.visitor.caller)
                     for name, ino, is_directory in await tree.entries(directory)
                     if not is_directory and is_word(name.decode("latin-1"))
                 ]
-        return sorted(found, key=lambda one: one.name)
+        return sorted(entries, key=lambda entry: entry.name)
 
     async def newest(self, bucket: Bucket, key: bytes) -> Notes | None:
-        """Give what is noted of the newest version that is kept, if there is one."""
+        """Return the metadata of a key's newest preserved version, if any."""
         kept = await self._kept(bucket, key)
         if not kept:
             return None
         return await read_notes(self._files, await self._files.getattr(kept[0].ino))
 
     async def of(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Version]:
-        """Give the versions that are kept of an object, the newest first; see `names`."""
+        """Return a key's preserved versions, newest first, except the inode `but`."""
         return await self.described(key, await self.names(bucket, key, but))
 
     async def names(self, bucket: Bucket, key: bytes, but: int = 0) -> list[Kept]:
-        """Name the versions that are kept of an object, the newest first.
+        """List the directory entries of a key's noncurrent versions, newest first.
 
-        `but`: the inode that is the object now.
+        `but` is the inode of the current object.
         """
         kept = await self._kept(bucket, key)
-        return list({one.name: one for one in kept if one.ino != but}.values())
+        return list({entry.name: entry for entry in kept if entry.ino != but}.values())
 
     async def described(self, key: bytes, kept: list[Kept]) -> list[Version]:
-        """Read the attributes of versions; those that went meanwhile are left out."""
-        known = await describe(self._files, [one.ino for one in kept], XATTR)
+        """Load the attributes and metadata of versions, omitting any deleted meanwhile."""
+        by_inode = await describe(self._files, [entry.ino for entry in kept], XATTR)
         return [
-            Version(key, one.id, known[one.ino].attr, notes_of(*known[one.ino]))
-            for one in kept
-            if one.ino in known
+            Version(key, entry.id, by_inode[entry.ino].attr, notes_of(*by_inode[entry.ino]))
+            for entry in kept
+            if entry.ino in by_inode
         ]
 
     # --- removing
 
     async def remove(self, bucket: Bucket, key: bytes, condition: Condition | None = None) -> str:
-        """Remove an object; give the id of the marker that it leaves where versions are kept."""
+        """Delete an object; in a versioned bucket, return the id of the new delete marker."""
         versioning = (await read_settings(self._files, bucket.ino)).versioning
         if versioning:
             await self._tree.check_writable(bucket, key)
-        gone = await self._displace(bucket, key, versioning, condition)
+        deleted = await self._displace(bucket, key, versioning, condition)
         marker = await self._mark(bucket, key, versioning) if versioning else ""
-        if gone is not None:
+        if deleted is not None:
             if versioning:
-                await self._hide(bucket, key, gone.attr.ino)
+                await self._hide(bucket, key, deleted.attr.ino)
             await self._relocation.unblock(bucket, key)
         return marker
 
@@ -269,7 +279,7 @@ class Versions:
     async def _displace(
         self, bucket: Bucket, key: bytes, versioning: str, condition: Condition | None
     ) -> Found | None:
-        """Take the object's name away; it stays as an older version where those are kept."""
+        """Unlink the current object, keeping it as a noncurrent version in a versioned bucket."""
         for _ in range(TRIES):
             found = await self._tree.look(bucket, key)
             if found is None:
@@ -287,7 +297,7 @@ class Versions:
         raise busy()
 
     async def _hide(self, bucket: Bucket, key: bytes, ino: int) -> None:
-        """Let a version that came back while a marker was made be an older one again."""
+        """Make a version noncurrent again if it was restored while a delete marker was written."""
         found = await self._tree.look(bucket, key)
         if found is not None and found.attr.ino == ino and stat.S_ISREG(found.attr.mode):
             with unless(errno.ENOENT):
@@ -297,57 +307,61 @@ class Versions:
     async def remove_version(
         self, bucket: Bucket, key: bytes, version: str, condition: Condition | None = None
     ) -> bool:
-        """Remove a version for ever; what is newest then is the object. Tell if it was a marker."""
+        """Delete a version permanently; return whether it was a delete marker.
+
+        The newest remaining version becomes current.
+        """
         await self._tree.check_writable(bucket, key)
         marker = False
         with unless(errno.ENOENT):
-            if (found := await self._look(bucket, key, version)) is not None:
+            if (found := await self._lookup(bucket, key, version)) is not None:
                 await self._tree.check_removable(bucket, key, found)
                 if condition is not None:
                     await condition(found)
                 await self._check_unlocked(found.attr.ino)
                 marker = (await read_notes(self._files, found.attr)).deleted
-                await self._step_back(bucket, key, found)
-                await self._unname(bucket, key, found.attr.ino)
+                await self._promote_previous(bucket, key, found)
+                await self._unlink_all(bucket, key, found.attr.ino)
         await anew(lambda: self._restore(bucket, key))
         await self._tree.leave(bucket, key)  # see `leftovers`
         await self._relocation.unblock(bucket, key)
         return marker
 
     async def _check_unlocked(self, ino: int) -> None:
-        """Refuse to take any name from a locked version: the shard guards only the last one."""
+        """Refuse to remove any link of a locked version; the shard protects only the last link."""
         if self._files.retention.is_locked(await self._files.getattr(ino)):
             raise FsError(errno.EPERM, "the version is protected by Object Lock", protected=True)
 
-    async def _step_back(self, bucket: Bucket, key: bytes, found: Found) -> None:
-        """Let the next version replace one that is the object, so that there is one all the time.
+    async def _promote_previous(self, bucket: Bucket, key: bytes, found: Found) -> None:
+        """Atomically replace a current version with its predecessor, so the key never vanishes.
 
-        Whoever moves either of them meanwhile comes first; `_restore` sees to the rest.
+        A concurrent request that moves either version wins; `_restore` handles the remaining cases.
         """
         if found.older or stat.S_ISDIR(found.attr.mode):
             return
-        older = [one for one in await self._kept(bucket, key) if one.ino != found.attr.ino]
+        older = [entry for entry in await self._kept(bucket, key) if entry.ino != found.attr.ino]
         with unless(errno.ENOENT, errno.ESTALE):
             if not older or await self._is_marker(older[0].ino):
                 return
             parent, name = found.place
-            # unchecked: the visitor may remove the object, and the next version may be another's
+            # unchecked: the requester may delete the object, and the predecessor may be another
+            # user's
             async with self._unfinished.name(parent) as unfinished:
                 await self._files.link(older[0].ino, parent, unfinished)
                 await self._files.rename(parent, unfinished, parent, name, replaces=found.attr.ino)
             await self._confirm(bucket, key, older[0])
 
-    async def _unname(self, bucket: Bucket, key: bytes, ino: int) -> None:
-        """Take all its names from a version, also those that others give it meanwhile."""
+    async def _unlink_all(self, bucket: Bucket, key: bytes, ino: int) -> None:
+        """Remove all links to a version, including those that are added concurrently."""
         for _ in range(TRIES):
-            names = [one for one in await self._kept(bucket, key) if one.ino == ino]
+            names = [entry for entry in await self._kept(bucket, key) if entry.ino == ino]
             found = await self._tree.look(bucket, key)
             if found is not None and found.attr.ino == ino:
                 await self._tree.remove_found(bucket, key, found)
             elif not names:
                 return
-            for one in names:
-                await self._unlink(one)
+            for entry in names:
+                await self._unlink(entry)
         raise busy()
 
     async def _unlink(self, kept: Kept) -> None:
@@ -355,9 +369,9 @@ class Versions:
             await self._files.unlink(kept.parent, kept.name, caller=kept.caller)
 
     async def _restore(self, bucket: Bucket, key: bytes) -> None:
-        """Let the newest version be the object, where there is none and it is no marker.
+        """Make the newest version current if the key has no object and it is not a delete marker.
 
-        Raises ENOENT when that version went meanwhile.
+        Raises ENOENT if that version was deleted meanwhile.
         """
         kept = await self._kept(bucket, key)
         if not kept or await self._tree.look(bucket, key) or await self._is_marker(kept[0].ino):
@@ -367,23 +381,24 @@ class Versions:
             await self._files.link(kept[0].ino, spot.parent, spot.name)
             await self._confirm(bucket, key, kept[0])
 
-    async def _confirm(self, bucket: Bucket, key: bytes, back: Kept) -> None:
-        """Take a version that came back away again if a removal crossed that. Raises ENOENT."""
+    async def _confirm(self, bucket: Bucket, key: bytes, restored: Kept) -> None:
+        """Undo a version's restoration if it raced with a deletion. Raises ENOENT."""
         kept = await self._kept(bucket, key)
-        if back[:2] not in [one[:2] for one in kept]:  # a link takes from the trash, too
-            await self._unname(bucket, key, back.ino)
+        # a link can also revive a file from the trash
+        if restored[:2] not in [entry[:2] for entry in kept]:
+            await self._unlink_all(bucket, key, restored.ino)
             raise FsError(errno.ENOENT)
-        if kept[0].name < back.name and await self._is_marker(kept[0].ino):
-            await self._hide(bucket, key, back.ino)
+        if kept[0].name < restored.name and await self._is_marker(kept[0].ino):
+            await self._hide(bucket, key, restored.ino)
 
     async def _is_marker(self, ino: int) -> bool:
         return (await read_notes(self._files, await self._files.getattr(ino))).deleted
 
-    async def _forget_null(self, bucket: Bucket, key: bytes) -> None:
+    async def _remove_null(self, bucket: Bucket, key: bytes) -> None:
         route = await self._tree.route(bucket, key)
-        for one in await self._kept(bucket, key):
-            if one.id == NULL:
+        for entry in await self._kept(bucket, key):
+            if entry.id == NULL:
                 with unless(errno.ENOENT):
-                    route.check_removal(await self._files.getattr(one.ino), bucket.visitor.caller)
-                    await self._check_unlocked(one.ino)
-                    await self._unlink(one)
+                    route.check_removal(await self._files.getattr(entry.ino), bucket.visitor.caller)
+                    await self._check_unlocked(entry.ino)
+                    await self._unlink(entry)

@@ -1,8 +1,8 @@
-"""Goes through the keys of a bucket in order, from any point on.
+"""Iterates over a bucket's keys in sorted order, from any starting point.
 
 A walk merges sorted cursors: one on each directory that it is in, and one on each hidden area of
 these directories and of those above the prefix. It reads nothing else of the bucket. A directory
-sorts as its name with `/` behind it, for so all keys in it begin. One that folds into a common
+sorts as its name plus `/`, the prefix of all its keys. A directory that rolls up into a common
 prefix is not entered, only probed for a first key.
 
 The directory of the prefix must be readable. Below it, directories that the user may not list are
@@ -30,62 +30,62 @@ from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, unless
 from cfs.net.tasks import run_all
 
 LAST = b"\xff"
-"""Comes after every byte of a key in UTF-8."""
+"""A byte that sorts after every byte of a UTF-8 key."""
 KEYS_MAX = 1000
 AHEAD = 64
-"""Subdirectories that are looked at together."""
+"""Number of subdirectories that a listing looks up concurrently."""
 PROBED = 32
-"""Entries that are read at a time in search of a first key."""
+"""Number of entries read at a time when probing a directory for any key."""
 LIST = access.READ | access.SEARCH
 
 
 class Wish(NamedTuple):
-    """What is to be listed."""
+    """The parameters of an object listing."""
 
     prefix: bytes = b""
     delimiter: bytes = b""
     after: bytes = b""
-    """A key, or a common prefix: then all keys that begin with it are over."""
+    """Start after this key or, if it is a common prefix, after all keys under it."""
     most: int = KEYS_MAX
     going_on: bool = False
-    """An earlier page ended at `after`."""
+    """The listing continues an earlier page, which ended at `after`."""
     versions: bool = False
     """Also list the keys that have only noncurrent versions or delete markers."""
 
 
 @dataclass(slots=True)
 class Item:
-    """A key. If it folds into a common prefix, it may stand for all keys of a directory."""
+    """A key found by a listing. Under a common prefix it may represent a whole directory."""
 
     key: bytes
     is_current: bool = False
-    """There is an object of this key."""
+    """The key has a current object."""
     ino: int = 0
-    """The object's file a moment ago; 0: not known."""
+    """The object's inode number when it was listed; 0 if unknown."""
     has_history: bool = False
 
 
 @dataclass(slots=True)
 class _Cursor:
-    """A position in a directory, or in the `keys` or `versions` of an area."""
+    """A listing's position in a visible directory, or in a hidden `keys` or `versions`."""
 
     ino: int
     base: bytes
-    """What all its keys begin with."""
+    """The key prefix of the cursor's directory."""
     section: bytes = b""
-    """Its name in the area; empty: it is a visible directory."""
+    """The directory's name within its hidden area; empty for a visible directory."""
     window: Window | None = None
     at: int = 0
     is_fresh: bool = True
-    """Its inode numbers are still those of current objects."""
+    """The cursor's cached inode numbers still belong to current objects."""
     has_area: bool = True
-    """A file that has lost its name here may live on as a noncurrent version."""
+    """A file unlinked from this directory may survive as a noncurrent version."""
     subdirectories: dict[bytes, Attr | None] = field(default_factory=dict)
-    """The next ones; None: it has gone or holds no key."""
+    """Prefetched attributes of upcoming subdirectories; None if removed or without keys."""
 
 
 def folded(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
-    """Give the common prefix that a key is folded into; empty: it stands for itself."""
+    """Return the common prefix that a key rolls up into, or empty if there is none."""
     if not delimiter or not key.startswith(prefix):
         return b""
     at = key.find(delimiter, len(prefix))
@@ -93,27 +93,27 @@ def folded(key: bytes, prefix: bytes, delimiter: bytes) -> bytes:
 
 
 class Walk:
-    """One walk: `begin`, then `next` gives one key after the other."""
+    """An iterator over a bucket's sorted keys: call `begin`, then `next` repeatedly."""
 
-    def __init__(self, tree: Tree, order: Order, bucket: Bucket, wish: Wish) -> None:
+    def __init__(self, tree: Tree, order: Order, bucket: Bucket, query: Wish) -> None:
         self._tree = tree
         self._order = order
         self._bucket = bucket
         self._caller = bucket.visitor.caller
-        self._wish = wish
-        self._floor = wish.prefix
-        """No smaller key is wanted."""
-        if wish.after:
-            is_over = folded(wish.after, wish.prefix, wish.delimiter) == wish.after
-            self._floor = max(wish.prefix, wish.after + (LAST if is_over else b"\0"))
+        self._query = query
+        self._floor = query.prefix
+        """The lower bound for the remaining keys of the listing."""
+        if query.after:
+            is_common_prefix = folded(query.after, query.prefix, query.delimiter) == query.after
+            self._floor = max(query.prefix, query.after + (LAST if is_common_prefix else b"\0"))
         self._heap: list[tuple[bytes, int, int, _Cursor]] = []
         self._ranks = itertools.count()
         self._has_legacy = False
         self._first: Item | None = None
 
     async def begin(self) -> None:
-        """Open the cursors that the prefix leads to. Raises AccessDenied."""
-        prefix = self._wish.prefix
+        """Open the directory cursors for the listing's prefix. Raises AccessDenied."""
+        prefix = self._query.prefix
         if len(prefix) > keys.KEY_BYTES_MAX:
             return
         base = prefix[: prefix.rfind(b"/") + 1]
@@ -134,12 +134,12 @@ class Walk:
             self._first = Item(base, is_current=True)
 
     async def next(self) -> Item | None:
-        """Give the next key; None at the end."""
+        """Return the next key of the listing, or None at the end."""
         heap = self._heap
         while True:
             item, self._first = self._first, None
             if item is None:
-                if not heap or not heap[0][0].startswith(self._wish.prefix):
+                if not heap or not heap[0][0].startswith(self._query.prefix):
                     return None
                 item = Item(heap[0][0])
             while heap and heap[0][0] == item.key:
@@ -148,11 +148,11 @@ class Walk:
                 return item
 
     def skip(self, prefix: bytes) -> None:
-        """Leave out the other keys that begin with a common prefix."""
+        """Skip the remaining keys under a common prefix."""
         self._floor = prefix + LAST
 
     async def _take(self, cursor: _Cursor, item: Item) -> None:
-        """Add what a cursor points at to the item of its key, and move the cursor on."""
+        """Merge a cursor's current entry into its key's item, and advance the cursor."""
         assert cursor.window is not None
         if not cursor.section and item.key.endswith(b"/"):
             await self._take_directory(cursor, item)
@@ -171,7 +171,7 @@ class Walk:
             return
         name = key[len(cursor.base) :]
         if name not in cursor.subdirectories:
-            await self._look_ahead(cursor)
+            await self._prefetch(cursor)
         attr = cursor.subdirectories.pop(name)
         if attr is None:
             return
@@ -185,13 +185,13 @@ class Walk:
             await self._seek(_Cursor(attr.ino, key, has_area=has_area))
 
     def _folds(self, key: bytes) -> bool:
-        return key >= self._floor and bool(folded(key, self._wish.prefix, self._wish.delimiter))
+        return key >= self._floor and bool(folded(key, self._query.prefix, self._query.delimiter))
 
-    async def _look_ahead(self, cursor: _Cursor) -> None:
-        """Look at the subdirectory that a cursor points at, and at the next ones."""
+    async def _prefetch(self, cursor: _Cursor) -> None:
+        """Prefetch the attributes of a cursor's current and upcoming subdirectories."""
         assert cursor.window is not None
-        near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._wish.most + 1)]
-        wanted = [name for name in near if (cursor.base + name).startswith(self._wish.prefix)]
+        near = cursor.window.names[cursor.at : cursor.at + min(AHEAD, self._query.most + 1)]
+        wanted = [name for name in near if (cursor.base + name).startswith(self._query.prefix)]
         cursor.subdirectories = {name: None for name in wanted if name.endswith(b"/")}
 
         async def look(name: bytes) -> None:
@@ -208,7 +208,7 @@ class Walk:
     # --- cursors
 
     async def _open_area(self, area: Area, base: bytes) -> None:
-        for section in (keys.KEYS, keys.OLDER) if self._wish.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.OLDER) if self._query.versions else (keys.KEYS,):
             ino = await self._tree.areas.directory(area, [section])
             if ino is not None:
                 await self._seek(_Cursor(ino, base, section))
@@ -227,7 +227,7 @@ class Walk:
         if window is None:
             try:
                 window, cursor.at, is_fresh = await self._order.names(
-                    cursor.ino, first, going_on=self._wish.going_on, quoted=bool(cursor.section)
+                    cursor.ino, first, going_on=self._query.going_on, quoted=bool(cursor.section)
                 )
             except FsError as error:
                 if error.errno != errno.ENOENT:
@@ -236,7 +236,7 @@ class Walk:
             cursor.window = window
             cursor.is_fresh = is_fresh or not cursor.has_area
         if cursor.at < len(window.names):
-            # for one key, the file that `Tree.look` finds comes first
+            # for equal keys, the file that `Tree.lookup` finds comes first
             rank = len(cursor.base) + 1 if cursor.section else 0
             heapq.heappush(
                 self._heap, (cursor.base + window.names[cursor.at], rank, next(self._ranks), cursor)
@@ -252,18 +252,18 @@ class Walk:
         name, slash, _ = rest.partition(b"/")
         return rest if cursor.section else name + slash
 
-    # --- what is listed
+    # --- visibility
 
     def _may_list(self, directory: Attr) -> bool:
         return self._caller is None or access.permits(directory, self._caller, LIST)
 
     async def _may_see(self, key: bytes) -> bool:
-        """Tell whether a hidden key would be listed if it were a file at its path."""
+        """Return whether a hidden key would be listed if it were a file at its path."""
         if self._caller is None or not 0 < len(key) <= keys.KEY_BYTES_MAX:
             return self._caller is None
         with unless(errno.EACCES):
             directories = (await self._tree.route(self._bucket, key)).directories
-            listed = directories[self._wish.prefix.count(b"/") :] or directories[-1:]
+            listed = directories[self._query.prefix.count(b"/") :] or directories[-1:]
             return all(map(self._may_list, listed))
         return False
 
@@ -271,7 +271,7 @@ class Walk:
         return not await folders.is_prefix(self._tree.files, empty.ino)
 
     async def _has_key(self, directory: Attr) -> bool:
-        """Tell whether a directory is or holds an object; a closed one is taken to."""
+        """Return whether a directory is or contains an object; assumed true if unreadable."""
         files = self._tree.files
         todo = [(directory.ino, 0)]
         while todo:
@@ -283,7 +283,7 @@ class Walk:
                         return True
                     continue
                 if attr.size > attr.nlink - 2 or not self._may_list(attr):
-                    return True  # it has an entry that is no subdirectory
+                    return True  # it has an entry that is not a subdirectory
                 handle = await files.opendir(ino)
                 try:
                     page = await files.readdir(handle, cookie, PROBED, plain=True)
@@ -297,7 +297,7 @@ class Walk:
 
     async def _has_hidden(self, directory: int) -> bool:
         annex = await self._tree.areas.annex(directory)
-        for section in (keys.KEYS, keys.OLDER) if self._wish.versions else (keys.KEYS,):
+        for section in (keys.KEYS, keys.OLDER) if self._query.versions else (keys.KEYS,):
             attr = None if annex is None else await self._tree.areas.find(annex, [section])
             if attr is not None and attr.size:
                 return True

@@ -1,10 +1,10 @@
-"""Storing objects: whole or not at all, and durable when it returns.
+"""Stores S3 objects atomically and durably.
 
-A short body is read and checked before anything changes. Then a file is made beside the place of
-the object, filled, and renamed to it; where this gateway works alone in the directory all that is
-one entry of the shard's log. A long body goes to a file without a name, which gets one, and the
-directories that lead there, when all is there and right. A request that fails takes those away
-again; for what a gateway leaves that dies between these steps, see `leftovers`.
+A small body is read and verified before anything changes. A temporary file is then created in the
+object's directory, written and renamed; if no other client uses the directory, all of that is one
+entry in the shard's log. A large body is written to an unnamed file. Its parent directories are
+created, and the file is linked, only once the body is complete and verified. A failed request
+removes those directories again. `leftovers` covers a gateway crash between these steps.
 """
 
 from __future__ import annotations
@@ -40,30 +40,30 @@ PIECE_BYTES = 1 << 20
 OBJECT_BYTES_MAX = 5 << 40
 
 Fill = Callable[[int], Awaitable[Notes]]
-"""Writes the bytes of an object to an open file; gives what is to be noted of it."""
+"""Callback that writes an object's data to an open file and returns its metadata."""
 
 
 class Stored(NamedTuple):
-    """An object as it was stored."""
+    """The attributes and metadata of a newly stored object."""
 
     attr: Attr
     notes: Notes
 
 
 class Writer:
-    """Puts objects in their places."""
+    """Writes S3 objects to the file system atomically."""
 
     def __init__(self, tree: Tree, threads: Threads, entropy: Entropy) -> None:
         self._files: Files = tree.files
         self.threads = threads
         self._checks = Checks(threads)
         self._unfinished = Unfinished(tree.files, entropy)
-        self._landings: list[Landing] = []
+        self._buffers: list[Landing] = []
 
     async def put(
         self, goal: Goal, payload: Payload, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
-        """Store the body of a request. Raises S3Error and the error tree."""
+        """Store a request's body as an object. Raises S3Error or another CfsError."""
         length = payload.length
         if length is not None and length > OBJECT_BYTES_MAX:
             raise _too_large()
@@ -80,54 +80,54 @@ class Writer:
     async def put_bytes(
         self, goal: Goal, data: bytes, notes: Notes, conditions: Mapping[str, str]
     ) -> Stored:
-        """Store a few bytes; see the module."""
+        """Store a small object through a temporary file and a rename."""
 
-        async def store(spot: Spot, there: Attr | None) -> Stored:
+        async def store(spot: Spot, existing: Attr | None) -> Stored:
             async with self._unfinished.name(spot.parent) as name:
-                return await self._put_bytes(goal, spot, name, there, data, notes, conditions)
+                return await self._put_bytes(goal, spot, name, existing, data, notes, conditions)
 
-        return await self._settle(goal, conditions, store)
+        return await self._store_retrying(goal, conditions, store)
 
-    async def _settle(
+    async def _store_retrying(
         self, goal: Goal, conditions: Mapping[str, str],
         store: Callable[[Spot, Attr | None], Awaitable[Stored]],
     ) -> Stored:  # fmt: skip
-        """Store at the goal, in place of what is there; anew when that has moved meanwhile."""
-        async with _making_way(goal):
+        """Store an object at its destination, retrying if that changes concurrently."""
+        async with _cleanup_on_failure(goal):
             for _ in range(TRIES):
                 spot = await goal.find()
-                there = await self._check(spot, conditions)
-                if there is None and spot.occupied:
+                existing = await self._check(spot, conditions)
+                if existing is None and spot.occupied:
                     continue
                 with suppress(_Moved):
-                    stored = await store(spot, there)
+                    stored = await store(spot, existing)
                     if goal.finish is not None:
                         await goal.finish(stored.attr)
                     return stored
             raise busy()
 
     async def _put_bytes(
-        self, goal: Goal, spot: Spot, name: bytes, there: Attr | None, data: bytes, notes: Notes,
+        self, goal: Goal, spot: Spot, name: bytes, existing: Attr | None, data: bytes, notes: Notes,
         conditions: Mapping[str, str],
     ) -> Stored:  # fmt: skip
         files, parent = self._files, spot.parent
         try:
             handle, attr = await files.create_file(
-                parent, name, inheritance.first_mode(spot, there), os.O_WRONLY | os.O_EXCL,
+                parent, name, inheritance.first_mode(spot, existing), os.O_WRONLY | os.O_EXCL,
                 uid=spot.owner.uid, gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
             )  # fmt: skip
         except FsError as error:
             raise _moved(error) from None
         try:
-            await self._prepare(goal, spot, attr, there)
+            await self._prepare(goal, spot, attr, existing)
             if data:
                 await files.write(handle, 0, data)
             notes.ino, notes.version = attr.ino, attr.data_version + bool(data)
             await files.setxattr(attr.ino, XATTR, notes.encoded())
-            await self._rename(spot, name, there, conditions)
+            await self._rename(spot, name, existing, conditions)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
-            if attr.data_version != notes.version:  # its bytes went in several steps
+            if attr.data_version != notes.version:  # the data was committed in several steps
                 notes.version = attr.data_version
                 await files.setxattr(attr.ino, XATTR, notes.encoded())
                 await files.fsync(handle)
@@ -137,14 +137,14 @@ class Writer:
                 await files.release(handle)
 
     async def put_filled(self, goal: Goal, fill: Fill, conditions: Mapping[str, str]) -> Stored:
-        """Store what `fill` writes; see the module."""
+        """Store a large object: `fill` writes an unnamed file, which is then linked into place."""
         files = self._files
 
         async def begin() -> tuple[int, Attr]:
             spot = await (goal.near or goal.find)()
-            there = await self._check(spot, conditions)
+            existing = await self._check(spot, conditions)
             return await files.create_unnamed(
-                spot.parent, inheritance.first_mode(spot, there), os.O_RDWR, uid=spot.owner.uid,
+                spot.parent, inheritance.first_mode(spot, existing), os.O_RDWR, uid=spot.owner.uid,
                 gid=spot.owner.gid, umask=UMASK, caller=spot.caller,
             )  # fmt: skip
 
@@ -156,32 +156,32 @@ class Writer:
             notes.ino, notes.version = attr.ino, attr.data_version
             await files.setxattr(attr.ino, XATTR, notes.encoded())
 
-            async def name(spot: Spot, there: Attr | None) -> Stored:
-                await self._prepare(goal, spot, await files.getattr(attr.ino), there)
-                await self._name(spot, attr.ino, there, conditions)
+            async def name(spot: Spot, existing: Attr | None) -> Stored:
+                await self._prepare(goal, spot, await files.getattr(attr.ino), existing)
+                await self._name(spot, attr.ino, existing, conditions)
                 await files.fsync(handle)
                 return Stored(await files.getattr(attr.ino), notes)
 
-            return await self._settle(goal, conditions, name)
+            return await self._store_retrying(goal, conditions, name)
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
 
-    async def _prepare(self, goal: Goal, spot: Spot, attr: Attr, there: Attr | None) -> None:
-        await inheritance.settle(self._files, attr, spot, there)
+    async def _prepare(self, goal: Goal, spot: Spot, attr: Attr, existing: Attr | None) -> None:
+        await inheritance.settle(self._files, attr, spot, existing)
         if goal.prepare is not None:
-            await goal.prepare(await self._files.getattr(attr.ino), there)
+            await goal.prepare(await self._files.getattr(attr.ino), existing)
 
     async def _name(
-        self, spot: Spot, ino: int, there: Attr | None, conditions: Mapping[str, str]
+        self, spot: Spot, ino: int, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
-        """Give a file without a name its place. Raises _Moved."""
-        if there is None:
+        """Link an unnamed file at the object's location. Raises _Moved."""
+        if existing is None:
             await self._link(spot, ino, spot.name)
             return
         async with self._unfinished.name(spot.parent) as name:
             await self._link(spot, ino, name)
-            await self._rename(spot, name, there, conditions)
+            await self._rename(spot, name, existing, conditions)
 
     async def _link(self, spot: Spot, ino: int, name: bytes) -> None:
         try:
@@ -190,16 +190,16 @@ class Writer:
             raise _moved(error) from None
 
     async def _rename(
-        self, spot: Spot, name: bytes, there: Attr | None, conditions: Mapping[str, str]
+        self, spot: Spot, name: bytes, existing: Attr | None, conditions: Mapping[str, str]
     ) -> None:
-        """Let a file take the place of the object that conditions were held against."""
-        must = "if-match" in conditions or "if-none-match" in conditions
-        must |= spot.keep is not None or _is_hidden(spot)
-        replaces = -1 if not must else 0 if there is None else there.ino
-        flags = RENAME_NOREPLACE if must and there is None else 0
+        """Rename a temporary file over the object whose preconditions were checked."""
+        conditional = "if-match" in conditions or "if-none-match" in conditions
+        conditional |= spot.keep is not None or _is_hidden(spot)
+        replaces = -1 if not conditional else 0 if existing is None else existing.ino
+        flags = RENAME_NOREPLACE if conditional and existing is None else 0
         try:
-            if spot.keep is not None and there is not None:
-                await spot.keep(there)
+            if spot.keep is not None and existing is not None:
+                await spot.keep(existing)
             await self._files.rename(
                 spot.parent, name, spot.parent, spot.name, flags, replaces=replaces,
                 caller=spot.caller,
@@ -208,37 +208,37 @@ class Writer:
             raise _moved(error) from None
 
     async def _check(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
-        """Give the file that is to be replaced, if conditions allow it. Raises S3Error."""
+        """Check write preconditions and return the file to replace, if any. Raises S3Error."""
         return await anew(lambda: self._replaced(spot, conditions))
 
     async def _replaced(self, spot: Spot, conditions: Mapping[str, str]) -> Attr | None:
-        there = None
+        existing = None
         if spot.name:
             with unless(errno.ENOENT):
-                there = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
-        if there is not None and spot.route is not None:
-            _check_replaceable(spot, spot.route, there)
+                existing = await self._files.lookup(spot.parent, spot.name, caller=spot.caller)
+        if existing is not None and spot.route is not None:
+            _check_replaceable(spot, spot.route, existing)
         if "if-match" in conditions or "if-none-match" in conditions:
-            etag = None if there is None else (await read_notes(self._files, there)).etag
+            etag = None if existing is None else (await read_notes(self._files, existing)).etag
             check_write(conditions, etag)
-        return there
+        return existing
 
     # --- bodies
 
     async def receive(self, payload: Payload, handle: int) -> None:
         """Write a body to an open file; checked and durable on return. Raises S3Error."""
-        limits = self._files.client.limits  # its bound on dirty bytes holds for all bodies together
-        landing = self._landings.pop() if self._landings else Landing(
+        limits = self._files.client.limits  # the dirty data limit covers all bodies together
+        landing = self._buffers.pop() if self._buffers else Landing(
             room_bytes=PIECE_BYTES, bytes_max=limits.dirty + limits.landing_spare
         )  # fmt: skip
         offset = 0
         async with self._checks.of(payload) as check:
             while count := await _fill(payload, landing.room):
-                room = landing.room[:count]
+                buffer = landing.room[:count]
                 kept = landing.keep(count)
-                await self._files.write(handle, offset, kept or bytes(room))
+                await self._files.write(handle, offset, kept or bytes(buffer))
                 if kept is None:
-                    await check.caught_up()  # the next bytes come to the same place
+                    await check.caught_up()  # the next read reuses the buffer
                 else:
                     await check.keep_near()
                 offset += count
@@ -247,12 +247,12 @@ class Writer:
             check.hand_on()
             await self._files.fsync(handle)  # until then dirty bytes hold on to the slabs
         landing.trim()
-        self._landings.append(landing)
+        self._buffers.append(landing)
 
 
 @asynccontextmanager
-async def _making_way(goal: Goal) -> AsyncIterator[None]:
-    """Leave no directory behind if no object comes."""
+async def _cleanup_on_failure(goal: Goal) -> AsyncIterator[None]:
+    """Remove the directories created for an object if storing it fails."""
     try:
         yield
     except BaseException:
@@ -262,10 +262,13 @@ async def _making_way(goal: Goal) -> AsyncIterator[None]:
         raise
 
 
-async def _fill(payload: Payload, room: memoryview) -> int:
-    """Read until there is no room, nothing more, or much is due; give how much."""
+async def _fill(payload: Payload, buffer: memoryview) -> int:
+    """Read a request body into a buffer and return the byte count.
+
+    Stops when the buffer is full, the body ends, or too much checksum work is pending.
+    """
     size = 0
-    while size < len(room) and (count := await payload.receive_into(room[size:])):
+    while size < len(buffer) and (count := await payload.receive_into(buffer[size:])):
         size += count
         if len(payload.due) >= DUE_MAX:
             break
@@ -273,7 +276,7 @@ async def _fill(payload: Payload, room: memoryview) -> int:
 
 
 def summed(notes: Notes, payload: Payload) -> Notes:
-    """Note the ETag and the checksum of a body that has come."""
+    """Record the ETag and checksum of a fully received body in the object's metadata."""
     assert payload.md5 is not None
     notes.etag = payload.md5.digest().hex()
     if payload.checksum is not None:
@@ -283,29 +286,29 @@ def summed(notes: Notes, payload: Payload) -> Notes:
 
 
 class _Moved(Exception):
-    """What was there when it was looked at has changed: look again."""
+    """Raised to retry a write whose destination changed concurrently."""
 
 
 def _moved(error: FsError) -> Exception:
-    """Tell what another's change may bring from what stays an error."""
+    """Convert an error that a concurrent change can cause to `_Moved`; keep any other."""
     if error.errno in {errno.ENOENT, errno.EEXIST, errno.ESTALE, errno.EISDIR}:
         return _Moved()
     return error
 
 
 def _is_hidden(spot: Spot) -> bool:
-    """Tell whether an object is stored in a hidden area, where no shard checks permissions."""
+    """Return whether an object is in a hidden area, where the shard checks no permissions."""
     return spot.route is not None and spot.parent != spot.route.guard.ino
 
 
-def _check_replaceable(spot: Spot, route: Route, there: Attr) -> None:
-    """Refuse early what the rename would refuse, or would if it were checked. Raises FsError."""
+def _check_replaceable(spot: Spot, route: Route, existing: Attr) -> None:
+    """Check in advance that the user may replace an existing object. Raises FsError."""
     if _is_hidden(spot):
-        route.check_removal(there, spot.owner.caller)
+        route.check_removal(existing, spot.owner.caller)
     else:
-        access.may_remove(route.guard, there, spot.owner.caller)
+        access.may_remove(route.guard, existing, spot.owner.caller)
         protection.check_entries(route.guard.ino, route.guard, removes=True)
 
 
 def _too_large() -> S3Error:
-    return S3Error("EntityTooLarge", f"an object has at most {OBJECT_BYTES_MAX} bytes")
+    return S3Error("EntityTooLarge", f"the object exceeds the limit of {OBJECT_BYTES_MAX} bytes")

@@ -1,15 +1,15 @@
-"""The digests of long bodies, taken in threads behind the bytes that come.
+"""Computes the checksums of large request bodies in threads, behind the incoming data.
 
-MD5 cannot be shared out, and on a busy machine its thread gets a part of one core. A body that kept
-step with it left storage without work at every step. So bytes go on to storage ahead of their
-digests, and the last of those are taken while the last bytes become durable.
+MD5 cannot be parallelised, and on a busy machine its thread gets only part of a core. Receiving in
+lockstep with it would leave storage idle at every step. Data therefore goes to storage before it is
+hashed, and the last of it is hashed while it becomes durable.
 
-MD5 is most of what a long body costs beyond a file on a mount: a tenth of the processor time of a
-whole cluster. No faster were: the MD5 of AWS-LC or a later OpenSSL, a lower priority of its thread,
-more batches at once. Four times the dirty bytes and rare commits saved a fortieth of that time.
+MD5 is the main extra cost of a large upload over a write on a mount: a tenth of the whole cluster's
+CPU time. The MD5 of AWS-LC or a later OpenSSL, a lower thread priority and more concurrent batches
+were no faster. Four times the dirty data with rare commits saved a fortieth of that time.
 
-Bound: bytes whose digests are due stay in memory. All bodies together have `BEHIND_BYTES_MAX` of
-them; beyond that each has one step in a thread and one that is coming.
+Unhashed data stays in memory, up to `BEHIND_BYTES_MAX` for all bodies together. Beyond that limit,
+each body has one batch in a thread and one being received.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
 STEP_BYTES = 4 << 20
-"""Handed to a thread at once."""
+"""Bytes per batch passed to a hashing thread."""
 DUE_MAX = 2048
-"""Or so many pieces: each takes 500 bytes, and a chunk may have one."""
+"""Maximum pieces per hashing batch. Each costs 500 bytes, even for a one-byte chunk."""
 BEHIND_BYTES_MAX = 48 << 20
-"""Less than may be dirty: of a single body these are the same bytes."""
+"""Maximum unhashed bytes; below the dirty data limit, so one body needs no extra memory."""
 
 
 class _Step(NamedTuple):
@@ -39,7 +39,7 @@ class _Step(NamedTuple):
 
 
 class Checks:
-    """The digests of all long bodies of a gateway."""
+    """The hashing threads and backlog shared by all large uploads of a gateway."""
 
     def __init__(self, threads: Threads) -> None:
         self.threads = threads
@@ -47,7 +47,7 @@ class Checks:
 
     @asynccontextmanager
     async def of(self, payload: Payload) -> AsyncIterator[Check]:
-        """Take the digests of a body while it comes, and compare at the end. Raises S3Error."""
+        """Hash a request body while it is received, and verify it on exit. Raises S3Error."""
         steps: deque[_Step] = deque()
         try:
             async with open_tasks() as tasks:
@@ -61,7 +61,7 @@ class Checks:
 
 
 class Check:
-    """The digests of one body. Of `steps`, which wait, the first is in a thread."""
+    """The queue of hashing batches for one request body; the first is running in a thread."""
 
     def __init__(
         self, checks: Checks, payload: Payload, steps: deque[_Step], tasks: trio.Nursery
@@ -74,7 +74,7 @@ class Check:
         self._stepped = trio.Event()
 
     async def keep_near(self) -> None:
-        """Hear that bytes have come; wait while too many are due."""
+        """Submit received data for hashing once a batch is full; wait if the backlog is large."""
         payload = self._payload
         if payload.received - self._handed_to < STEP_BYTES and len(payload.due) < DUE_MAX:
             return
@@ -83,7 +83,7 @@ class Check:
         self.hand_on()
 
     def hand_on(self) -> None:
-        """Have all that is due done, be it little."""
+        """Submit all pending data for hashing, even if the batch is small."""
         if not self._payload.due:
             return
         size = self._payload.received - self._handed_to
@@ -94,7 +94,7 @@ class Check:
             self._tasks.start_soon(self._run)
 
     async def caught_up(self) -> None:
-        """Return once nothing is due: the memory that the bytes came to may be used again."""
+        """Wait until all received data is hashed, so that its buffers can be reused."""
         self.hand_on()
         while self._steps:
             await self._stepped.wait()

@@ -1,7 +1,7 @@
-"""The checksum of bytes that came in parts, from the checksums of the parts.
+"""Computes a multipart object's checksum from the checksums of its parts.
 
-Appending `n` bytes multiplies what a cyclic sum has so far by x^(8n), modulo its polynomial, and
-adds the sum of the new bytes. All three sums are reflected: their highest bit stands for x^0.
+Appending `n` bytes multiplies the CRC so far by x^(8n), modulo its polynomial, and adds the CRC of
+the new bytes. All three CRCs are reflected: their highest bit represents x^0.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _POLYNOMIALS = {
     "crc64nvme": (64, 0x9A6C9329AC4BC9B5),
 }
 JOINED = frozenset(_POLYNOMIALS)
-"""Algorithms whose sum of the whole follows from those of the parts."""
+"""The algorithms whose full-object checksum can be derived from the parts' checksums."""
 
 
 def joined(name: str, parts: Iterable[tuple[bytes, int]]) -> bytes:
-    """Give the sum of the whole, from the sums and lengths of its parts."""
+    """Return the full-object CRC, given the CRC and length of each part."""
     width, polynomial = _POLYNOMIALS[name]
     total = 0
     for digest, length in parts:
@@ -32,26 +32,26 @@ def joined(name: str, parts: Iterable[tuple[bytes, int]]) -> bytes:
 
 
 def composite(name: str, parts: Iterable[bytes]) -> bytes:
-    """Give the checksum of the parts' checksums."""
+    """Return the composite checksum: the checksum of the parts' concatenated checksums."""
     digest = digests.make(name)
     digest.update(b"".join(parts))
     return digest.digest()
 
 
 def joined_etag(etags: list[str]) -> str:
-    """Give the ETag of an object in parts: the MD5 of the parts' MD5s, and how many there are."""
+    """Return a multipart object's ETag: the MD5 of the parts' MD5s, plus the part count."""
     digest = hashlib.md5(usedforsecurity=False)
     for etag in etags:
         try:
             digest.update(bytes.fromhex(etag))
-        except ValueError:  # of a part that was copied by reference
+        except ValueError:  # a part copied by reference has no MD5
             digest.update(etag.encode())
     return f"{digest.hexdigest()}-{len(etags)}"
 
 
 @lru_cache(maxsize=64)
 def _shift(length: int, width: int, polynomial: int) -> int:
-    """Give x^(8 * length): parts are mostly of one length."""
+    """Return x^(8 * length) modulo a CRC polynomial; cached, as most parts are equally long."""
     result, base, exponent = 1 << (width - 1), 1 << (width - 2), 8 * length
     while exponent:
         if exponent & 1:
@@ -61,12 +61,12 @@ def _shift(length: int, width: int, polynomial: int) -> int:
     return result
 
 
-def _multiply(one: int, other: int, width: int, polynomial: int) -> int:
+def _multiply(left: int, right: int, width: int, polynomial: int) -> int:
     product, bit = 0, 1 << (width - 1)
-    while one:
-        if one & bit:
-            product ^= other
-            one ^= bit
+    while left:
+        if left & bit:
+            product ^= right
+            left ^= bit
         bit >>= 1
-        other = other >> 1 ^ polynomial if other & 1 else other >> 1
+        right = right >> 1 ^ polynomial if right & 1 else right >> 1
     return product

@@ -1,4 +1,4 @@
-"""`If-Match` and its like: RFC 9110, 13.2.2, as S3 reads it."""
+"""Conditional requests (`If-Match` and others): RFC 9110, 13.2.2, as S3 applies it."""
 
 from __future__ import annotations
 
@@ -11,81 +11,81 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.scalars import read_http_date
 
 FIRST_S, LAST_S = -62_135_596_800, 253_402_300_799
-"""The years 1 to 9999: what a date can say."""
+"""The range of representable dates, years 1 to 9999, in Unix seconds."""
 
 
 def check_read(headers: Mapping[str, str], etag: str, mtime_ns: int, prefix: str = "") -> None:
-    """Let a reader have an object. Raises PreconditionFailed, NotModified.
+    """Check the preconditions of an object read. Raises PreconditionFailed, NotModified.
 
-    `prefix`: of the headers' names, for the source of a copy.
+    `prefix` is prepended to the header names, for the source of a copy.
     """
     seconds = mtime_ns // 1_000_000_000
     match, since = headers.get(prefix + "if-match"), headers.get(prefix + "if-unmodified-since")
     if match is not None:
-        if not _names(match, etag):
+        if not _matches_etag(match, etag):
             raise _failed("If-Match")
-    elif since is not None and (moment := _seconds(since)) is not None and seconds > moment:
+    elif since is not None and (timestamp := _seconds(since)) is not None and seconds > timestamp:
         raise _failed("If-Unmodified-Since")
     other, since = headers.get(prefix + "if-none-match"), headers.get(prefix + "if-modified-since")
     if other is not None:
-        same = _names(other, etag, weak=True)
+        same = _matches_etag(other, etag, weak=True)
     else:
-        moment = _seconds(since) if since is not None else None
-        same = moment is not None and seconds <= moment
+        timestamp = _seconds(since) if since is not None else None
+        same = timestamp is not None and seconds <= timestamp
     if same:
         if prefix:
             raise _failed("If-None-Match" if other is not None else "If-Modified-Since")
-        raise S3Error("NotModified", "the object is as before")
+        raise S3Error("NotModified", "the object has not been modified")
 
 
-def is_as_known(headers: Mapping[str, str], there: Mapping[str, str]) -> bool:
-    """Tell whether an object is the one of which `If-Range` wants the rest (RFC 9110, 13.1.5)."""
-    known = headers.get("if-range", "").strip()
-    return not known or known in {there["etag"], there["last-modified"]}
+def is_as_known(headers: Mapping[str, str], actual: Mapping[str, str]) -> bool:
+    """Return whether `If-Range` is absent or matches the object (RFC 9110, 13.1.5)."""
+    validator = headers.get("if-range", "").strip()
+    return not validator or validator in {actual["etag"], actual["last-modified"]}
 
 
 def check_write(headers: Mapping[str, str], etag: str | None) -> None:
-    """Let a writer replace an object, by its ETag; None: there is none. Raises S3Error."""
+    """Check the preconditions of a write; `etag` is None for a new key. Raises S3Error."""
     match, other = headers.get("if-match"), headers.get("if-none-match")
     if match is not None:
         if etag is None:
-            raise S3Error("NoSuchKey", "there is no object that If-Match could mean")
-        if not _names(match, etag):
+            raise S3Error("NoSuchKey", "If-Match was specified, but the object does not exist")
+        if not _matches_etag(match, etag):
             raise _failed("If-Match")
-    if other is not None and etag is not None and _names(other, etag, weak=True):
+    if other is not None and etag is not None and _matches_etag(other, etag, weak=True):
         raise _failed("If-None-Match")
 
 
-def check_removal(etag: str, modified: str, size: str, there: tuple[str, int, int]) -> None:
-    """Let an object go if it is (ETag, mtime_ns, size) what is said; `""`: nothing is said.
+def check_removal(etag: str, modified: str, size: str, actual: tuple[str, int, int]) -> None:
+    """Check a delete's preconditions against the object's ETag, mtime_ns and size.
 
-    Raises PreconditionFailed.
+    An empty precondition is skipped. Raises PreconditionFailed.
     """
-    if etag and not _names(etag, there[0]):
+    if etag and not _matches_etag(etag, actual[0]):
         raise _failed("If-Match")
-    if modified and _moment(modified) != there[1] // 1_000_000_000:
+    if modified and _parse_time(modified) != actual[1] // 1_000_000_000:
         raise _failed("x-amz-if-match-last-modified-time")
-    if size and size != str(there[2]):
+    if size and size != str(actual[2]):
         raise _failed("x-amz-if-match-size")
 
 
-def _moment(text: str) -> float | None:
-    """Read a time in either form, in whole seconds."""
+def _parse_time(text: str) -> float | None:
+    """Parse an ISO 8601 or HTTP date into whole Unix seconds."""
     with suppress(ValueError):
         return datetime.fromisoformat(text).timestamp() // 1
     return _seconds(text)
 
 
-def _names(header: str, etag: str, *, weak: bool = False) -> bool:
+def _matches_etag(header: str, etag: str, *, weak: bool = False) -> bool:
     """Compare entity tags; a weak one matches only in `If-None-Match` (RFC 9110, 8.8.3.2)."""
     tags = [tag.strip().removeprefix("W/" if weak else "").strip('"') for tag in header.split(",")]
     return "*" in tags or etag in tags
 
 
 def _seconds(date: str) -> float | None:
-    """Read a date; None: it is none, and the condition does not count."""
-    moment = read_http_date(date)
-    return None if moment is None else moment.timestamp()
+    """Parse an HTTP date into Unix seconds; None if invalid, which disables the condition."""
+    timestamp = read_http_date(date)
+    return None if timestamp is None else timestamp.timestamp()
 
 
 def _failed(condition: str) -> S3Error:
@@ -94,11 +94,11 @@ def _failed(condition: str) -> S3Error:
 
 
 def http_date(mtime_ns: int) -> str:
-    """Give a time as HTTP headers have it."""
+    """Format a timestamp as an HTTP date."""
     return formatdate(mtime_ns // 1_000_000_000, usegmt=True)
 
 
 def xml_date(mtime_ns: int) -> str:
-    """Give a time as S3's documents have it: in whole seconds, as the header `last-modified`."""
+    """Format a timestamp for S3 XML, in whole seconds like the `last-modified` header."""
     seconds = min(max(mtime_ns // 1_000_000_000, FIRST_S), LAST_S)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.000Z"

@@ -1,4 +1,4 @@
-"""Checksums of a body: what a client may send, ask for, and have checked."""
+"""The checksum algorithms that S3 clients can use, and their base64 encoding."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ Buffer = bytes | bytearray | memoryview
 
 
 class Digest(Protocol):
-    """Takes bytes, gives a digest; as those of `hashlib`."""
+    """An incremental checksum with the interface of `hashlib`."""
 
     def update(self, data: Buffer, /) -> None: ...
     def digest(self) -> bytes: ...
 
 
 class _Crc:
-    """A cyclic sum with the face of a digest."""
+    """Adapts a CRC function to the `hashlib` interface."""
 
     def __init__(self, step: Callable[[Buffer, int], int], size: int) -> None:
         self._step = step
@@ -48,30 +48,33 @@ ALGORITHMS: dict[str, Callable[[], Digest]] = {
     "sha512": hashlib.sha512,
     "md5": lambda: hashlib.md5(usedforsecurity=False),
 }
-"""By the end of the header that carries them."""
+"""Checksum constructors, by the suffix of their `x-amz-checksum-` header."""
 
 
 def named_in(headers: Iterable[str]) -> list[str]:
-    """Give the algorithms of the checksums that headers carry, be they known here or not."""
+    """Return the checksum algorithms in these header names, including unsupported ones."""
     names = (name.removeprefix(PREFIX) for name in headers if name.startswith(PREFIX))
     return [name for name in names if name not in {"algorithm", "mode", "type"}]
 
 
 def make(name: str) -> Digest:
-    """Begin a checksum. Raises InvalidRequest for one that is not there."""
+    """Create an incremental checksum. Raises InvalidRequest for an unsupported algorithm."""
     if name not in ALGORITHMS:
-        known = ", ".join(ALGORITHMS).upper()
-        raise S3Error("InvalidRequest", f"{name.upper()} is no checksum here; there are {known}")
+        supported = ", ".join(ALGORITHMS).upper()
+        raise S3Error(
+            "InvalidRequest",
+            f"the checksum algorithm {name.upper()} is not supported; use one of {supported}",
+        )
     return ALGORITHMS[name]()
 
 
 def size_of(name: str) -> int:
-    """Give how many bytes a checksum has. Raises as `make`."""
+    """Return an algorithm's checksum size in bytes. Raises InvalidRequest."""
     return len(make(name).digest())
 
 
 def decode(text: str, size: int, what: str, code: str = "InvalidRequest") -> bytes:
-    """Read a digest in base64. Raises S3Error by `code`."""
+    """Decode a base64 digest of `size` bytes. Raises S3Error with `code`."""
     try:
         value = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
@@ -82,5 +85,5 @@ def decode(text: str, size: int, what: str, code: str = "InvalidRequest") -> byt
 
 
 def encode(value: bytes) -> str:
-    """Give a digest in base64."""
+    """Encode a digest as base64."""
     return base64.b64encode(value).decode()

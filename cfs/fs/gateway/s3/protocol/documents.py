@@ -1,10 +1,10 @@
-"""The XML that S3 speaks: written from plain values, read into plain trees.
+"""Writes S3 XML from plain values, and parses it into simple trees.
 
-    element("ListBucketResult", [("Name", "photos"), ("Contents", [("Key", "a")])])
+    document("ListBucketResult", [("Name", "photos"), ("Contents", [("Key", "a")])])
 
-A document that is read may have no declarations of its own (`<!DOCTYPE`): what these can do is no
-use to anybody here, and some of it is harmful. Namespaces are not resolved: a parser that does so
-copies a namespace's name, however long, for every element in it.
+The parser refuses `<!DOCTYPE` declarations, which S3 does not need and which can be harmful. It
+does not resolve namespaces, because that would copy an arbitrarily long namespace name for every
+element.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from cfs.fs.gateway.s3.protocol.shapes import SHAPES, ShapeCheck
 
 NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 HEADING = '<?xml version="1.0" encoding="UTF-8"?>\n'
-_UNSPEAKABLE = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-"""What XML 1.0 cannot say, in whatever disguise."""
+_INVALID_CHARACTERS = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+"""Matches characters that XML 1.0 cannot represent, even escaped."""
 
 Content = str | int | bool | Iterable["Element"]
-"""Of an element: text, or elements in order."""
+"""The content of an XML element: a scalar or a sequence of child elements."""
 Element = tuple[str, Content] | tuple[str, Content, str]
-"""Its name, what is in it, and attributes as they are written."""
+"""An XML element: its name, its content and, optionally, preformatted attributes."""
 
 
 def document(name: str, content: Content) -> bytes:
-    """Give a whole document."""
+    """Serialise a complete XML document in the S3 namespace."""
     text = HEADING + _element(name, content, f' xmlns="{NAMESPACE}"')
     return text.encode("utf-8")
 
 
 def error_document(elements: Iterable[Element]) -> bytes:
-    """Give the document of an error: the only one without a namespace."""
+    """Serialise an S3 error document, the only kind without a namespace."""
     return (HEADING + _element("Error", elements)).encode("utf-8")
 
 
@@ -46,14 +46,14 @@ def _element(name: str, content: Content, attributes: str = "") -> str:
     if isinstance(content, int):
         content = str(content)
     if isinstance(content, str):
-        inside = escape(_UNSPEAKABLE.sub("\ufffd", content), {"\r": "&#13;"})
+        inside = escape(_INVALID_CHARACTERS.sub("\ufffd", content), {"\r": "&#13;"})
     else:
         inside = "".join(_element(*inner) for inner in content)
     return f"<{name}{attributes}>{inside}</{name}>"
 
 
 class Tree:
-    """An element that was read; names without their namespace."""
+    """A parsed XML element. Names have no namespace prefix."""
 
     def __init__(self, element: ET.Element) -> None:
         self._element = element
@@ -61,16 +61,16 @@ class Tree:
 
     @property
     def text(self) -> str:
-        """Its text, as it stands."""
+        """The XML element's text, with whitespace preserved."""
         return self._element.text or ""
 
     def all(self, name: str = "") -> list[Tree]:
-        """List the elements in it, or those of a name."""
-        found = [Tree(child) for child in self._element]
-        return [child for child in found if child.name == name] if name else found
+        """List the child elements, optionally only those with a given name."""
+        children = [Tree(child) for child in self._element]
+        return [child for child in children if child.name == name] if name else children
 
     def get(self, name: str, default: str | None = None) -> str:
-        """Give the text of the first element of a name in it. Raises MalformedXML."""
+        """Return the text of the first child element with this name. Raises MalformedXML."""
         for child in self.all(name):
             return child.text
         if default is None:
@@ -81,12 +81,12 @@ class Tree:
         """Return a child that is true or false; false if it is absent. Raises MalformedXML."""
         text = self.get(name, "false").strip().lower()
         if text not in {"true", "false"}:
-            raise S3Error("MalformedXML", f"<{name}> is true or false, not {text}")
+            raise S3Error("MalformedXML", f"<{name}> must be true or false, not {text}")
         return text == "true"
 
 
 def parse(data: bytes, name: str) -> Tree:
-    """Read a document whose outermost element has a name. Raises MalformedXML, NotImplemented."""
+    """Parse an XML document with root element `name`. Raises MalformedXML, NotImplemented."""
     builder, parser = ET.TreeBuilder(), expat.ParserCreate()
     check = ShapeCheck(name) if name in SHAPES else None
 
@@ -111,9 +111,9 @@ def parse(data: bytes, name: str) -> Tree:
         raise S3Error("MalformedXML", f"the document cannot be read: {error}") from None
     tree = Tree(builder.close())
     if tree.name != name:
-        raise S3Error("MalformedXML", f"<{name}> is wanted, not <{tree.name}>")
+        raise S3Error("MalformedXML", f"expected <{name}>, not <{tree.name}>")
     return tree
 
 
-def _refuse_declarations(*_said: object) -> None:
-    raise S3Error("MalformedXML", "the document has declarations, which are not taken")
+def _refuse_declarations(*_arguments: object) -> None:
+    raise S3Error("MalformedXML", "DOCTYPE declarations are not allowed")

@@ -1,4 +1,4 @@
-"""What a client of S3 is told of a failure: one table of codes, one of errnos."""
+"""S3 error codes, their HTTP statuses, and the mapping from CFS errors."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ STATUS: dict[str, int] = {
     "UnresolvableGrantByEmailAddress": 400,
     "XAmzContentSHA256Mismatch": 400,
 }
-"""HTTP status by code. Clients act on the code and the status, people on the message."""
+"""The HTTP status of each S3 error code."""
 
 _BY_ERRNO = {
     errno.ENOENT: "NoSuchKey",
@@ -94,12 +94,12 @@ _BY_HTTP = {408: "RequestTimeout", 413: "EntityTooLarge", 431: "RequestHeaderSec
 
 
 class S3Error(CfsError):
-    """An answer that is an error; `more` are further elements of its document."""
+    """An S3 error response; `more` holds additional elements for its XML document."""
 
     def __init__(self, name: str, message: str, **more: str) -> None:
         super().__init__(message)
         self.name = name
-        """The code, as S3 calls it."""
+        """The S3 error code, such as `NoSuchKey`."""
         self.more = more
         self.headers: dict[str, str] = {}
 
@@ -110,7 +110,7 @@ class S3Error(CfsError):
 
 
 def translated(error: CfsError) -> S3Error:
-    """Give what a failure of the file system is in S3's words."""
+    """Convert a CFS error to the corresponding S3 error."""
     if isinstance(error, S3Error):
         return error
     if isinstance(error, CutOff):
@@ -126,12 +126,12 @@ def translated(error: CfsError) -> S3Error:
     if isinstance(error, NoSpace):
         return S3Error("ServiceUnavailable", "the file system is full")
     if isinstance(error, Retryable | DeadlineExceeded):
-        return S3Error("ServiceUnavailable", f"the cluster does not answer: {error}")
+        return S3Error("ServiceUnavailable", f"the cluster is not responding: {error}")
     if isinstance(error, Refused):
         return S3Error("AccessDenied", str(error))
     return S3Error("InternalError", str(error))
 
 
 def by_http_status(status: int, reason: str) -> S3Error:
-    """Give what the HTTP service refuses by itself."""
+    """Return the S3 error for a request that the HTTP layer refused."""
     return S3Error(_BY_HTTP.get(status, "InvalidRequest"), reason)

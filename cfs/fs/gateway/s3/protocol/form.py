@@ -1,6 +1,6 @@
-"""The body of an HTML form, `multipart/form-data`: fields first, then a file that may be long.
+"""Parses a `multipart/form-data` upload: the fields, followed by a streamed file.
 
-What follows the file is read and means nothing, as S3 has it.
+As in S3, anything after the file is read and ignored.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.http.message import Body, Request
 
 FIELDS_BYTES_MAX = 20 << 10
-"""Of all fields but the file."""
+"""Maximum total size of an upload form's fields, excluding the file."""
 HEADS_BYTES_MAX = 64 << 10
-"""Of the heads of all parts, which hold the names: thrice what S3 takes before a file in all."""
+"""Maximum total size of a form's part headers: three times S3's limit before the file."""
 LINE_BYTES_MAX = 4096
 READ_BYTES = 256 << 10
 REST_BYTES_MAX = 64 << 10
-"""Read behind the file, so that the client hears the answer."""
+"""Maximum bytes drained after the form's file, so that the client gets the response."""
 _BOUNDARY = re.compile(
     r"multipart/form-data\s*;.*?\bboundary=(?:\"([^\"]+)\"|([^;\s]+))", re.IGNORECASE
 )
@@ -27,7 +27,7 @@ _NAMES = re.compile(rb";\s*(name|filename)=(?:\"((?:[^\"\\]|\\.)*)\"|([^;\s]+))"
 
 @dataclass(slots=True)
 class Form:
-    """A form that was sent; names of fields are in small letters."""
+    """A parsed upload form. Field names are in lower case."""
 
     fields: dict[str, str]
     file: FormFile
@@ -48,19 +48,19 @@ class FormFile:
         self._body = body
         self._delimiter = b"\r\n" + delimiter
         self._held = bytearray()
-        """What came and was not given out."""
+        """Received bytes that have not yet been returned to the reader."""
         self._ended = False
-        self._given = 0
+        self._delivered = 0
         self.least, self.most = 0, 1 << 62
-        """Of how many bytes it may be."""
+        """The minimum and maximum file size that the POST policy allows."""
 
     async def receive_into(self, buffer: memoryview) -> int:
-        """See `Body.receive_into`. Raises S3Error for a file of a wrong length, too."""
+        """Read file data into a buffer. Raises S3Error, also if the size violates the policy."""
         while not self._ended:
             at = self._held.find(self._delimiter)
             ready = at if at >= 0 else len(self._held) - len(self._delimiter) + 1
             if ready > 0:
-                return self._give(buffer, min(ready, len(buffer)))
+                return self._deliver(buffer, min(ready, len(buffer)))
             if at == 0:
                 await self._end()
                 break
@@ -71,39 +71,45 @@ class FormFile:
             self._held += more[:count]
         return 0
 
-    def _give(self, buffer: memoryview, count: int) -> int:
+    def _deliver(self, buffer: memoryview, count: int) -> int:
         buffer[:count] = self._held[:count]
         del self._held[:count]
-        self._given += count
-        if self._given > self.most:
-            raise S3Error("EntityTooLarge", f"the policy allows a file of {self.most} bytes")
+        self._delivered += count
+        if self._delivered > self.most:
+            raise S3Error(
+                "EntityTooLarge", f"the file exceeds the policy's maximum of {self.most} bytes"
+            )
         return count
 
     async def _end(self) -> None:
         self._ended = True
-        rest, room = 0, memoryview(bytearray(LINE_BYTES_MAX))
-        while rest < REST_BYTES_MAX and (count := await self._body.receive_into(room)):
+        rest, buffer = 0, memoryview(bytearray(LINE_BYTES_MAX))
+        while rest < REST_BYTES_MAX and (count := await self._body.receive_into(buffer)):
             rest += count
-        if self._given < self.least:
-            raise S3Error("EntityTooSmall", f"the policy wants a file of {self.least} bytes")
+        if self._delivered < self.least:
+            raise S3Error(
+                "EntityTooSmall", f"the file is below the policy's minimum of {self.least} bytes"
+            )
 
     async def line(self, most: int) -> bytes:
-        """See `Body.line`."""
+        """Raise NotImplementedError: a form's file cannot be read by line."""
         raise NotImplementedError
 
     async def read(self, most: int) -> bytes:
-        """See `Body.read`."""
+        """Raise NotImplementedError: a form's file can only be streamed."""
         raise NotImplementedError
 
 
 async def read_form(request: Request) -> Form:
     """Read a form up to its file. Raises S3Error, BadRequest."""
-    found = _BOUNDARY.match(request.headers.get("content-type", ""))
-    if found is None:
-        raise S3Error("InvalidRequest", "an upload by POST is a form, multipart/form-data")
-    delimiter = b"--" + (found[1] or found[2]).encode("latin-1")
+    match = _BOUNDARY.match(request.headers.get("content-type", ""))
+    if match is None:
+        raise S3Error(
+            "InvalidRequest", "a POST upload must have the content type multipart/form-data"
+        )
+    delimiter = b"--" + (match[1] or match[2]).encode("latin-1")
     fields: dict[str, str] = {}
-    size = len(await _value(request.body, delimiter, FIELDS_BYTES_MAX))  # what no part has
+    size = len(await _value(request.body, delimiter, FIELDS_BYTES_MAX))  # the preamble
     heads_left = HEADS_BYTES_MAX
     while True:
         name, file_name, heads_left = await _part(request.body, heads_left)
@@ -115,14 +121,14 @@ async def read_form(request: Request) -> Form:
 
 
 async def _part(body: Body, left: int) -> tuple[str, str, int]:
-    """Read the head of a part; give its name, that of its file, and how many bytes are `left`."""
+    """Read a form part's headers; return its name, file name and remaining header budget."""
     names: dict[str, str] = {}
-    while line := (whole := await body.line(LINE_BYTES_MAX)).strip():
-        left -= len(whole)
+    while line := (raw := await body.line(LINE_BYTES_MAX)).strip():
+        left -= len(raw)
         if left < 0:
             raise S3Error(
                 "MaxPostPreDataLengthExceeded",
-                f"the heads of a form's parts have {HEADS_BYTES_MAX} bytes together",
+                f"the form's part headers exceed the limit of {HEADS_BYTES_MAX} bytes",
             )
         if line.lower().startswith(b"content-disposition:"):
             for kind, quoted, plain in _NAMES.findall(line):
@@ -134,7 +140,7 @@ async def _part(body: Body, left: int) -> tuple[str, str, int]:
 
 
 async def _value(body: Body, delimiter: bytes, most: int) -> bytes:
-    """Read up to the next delimiter."""
+    """Read a form field's value, up to the next boundary."""
     value = b""
     while True:
         line = await body.line(LINE_BYTES_MAX)
@@ -145,5 +151,6 @@ async def _value(body: Body, delimiter: bytes, most: int) -> bytes:
         value += line
         if len(value) > most:
             raise S3Error(
-                "MaxPostPreDataLengthExceeded", f"fields have {FIELDS_BYTES_MAX} bytes together"
+                "MaxPostPreDataLengthExceeded",
+                f"the form's fields exceed the limit of {FIELDS_BYTES_MAX} bytes",
             )

@@ -1,7 +1,7 @@
-"""Buckets in the host name: `photos.s3.example` is the bucket `photos` of the domain `s3.example`.
+"""Virtual-hosted-style requests: `photos.s3.example` addresses the bucket `photos`.
 
-Many programs write it so unless told otherwise (*virtual-hosted style*). The names below
-`localhost` need no domain: they always lead to this machine.
+Many clients use this style by default. Subdomains of `localhost` need no configured domain, because
+they always resolve to the local machine.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ _ALWAYS = "localhost"
 
 
 class Hosts:
-    """The domains under which buckets have names of their own."""
+    """The domains whose subdomains are bucket names."""
 
     def __init__(self, domains: Iterable[str] = ()) -> None:
         self._ends = tuple(f".{domain.lower()}" for domain in (*domains, _ALWAYS))
 
     def path(self, request: Request) -> str:
-        """Give the path of a request as if the bucket stood in it."""
+        """Return a request's path in path style, with the bucket as its first component."""
         host = request.headers.get("host", "").partition(":")[0].rstrip(".")
         for end in self._ends:
             if host.lower().endswith(end) and len(host) > len(end):

@@ -1,15 +1,14 @@
-"""The body of a request: unwrapped, and checked against everything that the request says of it.
+"""Decodes a request body and verifies its declared length, checksums and signatures.
 
-Some clients wrap bodies in chunks of their own (`aws-chunked`), each signed or not, and put what
-they know only at the end behind the last one. `receive_into` takes the wrapping off; the bytes go
-from the socket to where the caller wants them.
+Some clients use the `aws-chunked` encoding, with signed or unsigned chunks and optional trailers.
+`receive_into` removes the framing, and the data goes straight from the socket to the caller's
+buffer.
 
     size[;chunk-signature=HEX] CRLF  bytes CRLF  ...  0[;chunk-signature=HEX] CRLF
     [name:value CRLF ...] [x-amz-trailer-signature:HEX CRLF] CRLF
 
-Digests take longer than all else, so they are not taken while bytes come: what is to be done stands
-in `due`, in order, for whoever has a thread to do it in (`carry_out`). `finish` does what is left
-and says whether all was right.
+Hashing is the slowest step, so it is deferred. The work is queued in order in `due`, and the caller
+may run it in a thread (`run_hashing`). `finish` runs the remainder and verifies the results.
 """
 
 from __future__ import annotations
@@ -37,26 +36,33 @@ _EMPTY = hashlib.sha256().hexdigest()
 
 
 class Payload:
-    """What a request brings."""
+    """A reader that decodes and verifies the body of an S3 request."""
 
     def __init__(
         self, request: Request, signed: Signed | None, *, md5: bool = False, summed: bool = True
     ) -> None:
-        """With `md5` that digest is taken whether the client sent one or not. Raises S3Error.
+        """Set up decoding and verification from the request's headers. Raises S3Error.
 
-        `summed`: checksums in the headers are the body's, not of what the request is about.
+        `md5` computes the MD5 even if the client sent none. `summed` means that checksum headers
+        describe this body, rather than the object that the request refers to.
         """
         headers = request.headers
-        said = headers.get("x-amz-content-sha256", UNSIGNED) if signed else UNSIGNED
-        if said == UNSIGNED and _is_wrapped(headers):
-            said = UNSIGNED_TRAILER
+        declared = headers.get("x-amz-content-sha256", UNSIGNED) if signed else UNSIGNED
+        if declared == UNSIGNED and _is_wrapped(headers):
+            declared = UNSIGNED_TRAILER
         self._body = request.body
         self._signed = signed
-        self._wrapped = said.startswith(STREAMING)
-        self._trailing = self._wrapped and said.endswith("-TRAILER")
-        if self._wrapped and said not in {SIGNED_CHUNKS, SIGNED_CHUNKS_TRAILER, UNSIGNED_TRAILER}:
-            raise S3Error("NotImplemented", f"bodies signed as {said} are not taken")
-        self._previous = signed.signature if signed and said != UNSIGNED_TRAILER else ""
+        self._wrapped = declared.startswith(STREAMING)
+        self._trailing = self._wrapped and declared.endswith("-TRAILER")
+        if self._wrapped and declared not in {
+            SIGNED_CHUNKS,
+            SIGNED_CHUNKS_TRAILER,
+            UNSIGNED_TRAILER,
+        }:
+            raise S3Error(
+                "NotImplemented", f"the payload signing method {declared} is not supported"
+            )
+        self._previous = signed.signature if signed and declared != UNSIGNED_TRAILER else ""
         self.length = self._length_of(headers.get("x-amz-decoded-content-length"))
         self.received = 0
         self._digests: list[Digest] = []
@@ -64,7 +70,7 @@ class Payload:
         self.due: list[Callable[[], None]] = []
         self.md5: Digest | None = None
         self.checksum: tuple[str, Digest] | None = None
-        """The checksum that the client chose, by name."""
+        """The name and running digest of the checksum algorithm that the client chose."""
         self._left = 0
         self._open = True
         self._chunk: Digest | None = None
@@ -77,10 +83,10 @@ class Payload:
         if "content-md5" in headers:
             wanted = digests.decode(headers["content-md5"], 16, "content-md5", "InvalidDigest")
             assert self.md5 is not None
-            wrong = S3Error("BadDigest", "the body has another MD5 than content-md5 says")
-            self._wanted.append((self.md5, wanted, wrong))
-        if not self._wrapped and said != UNSIGNED:
-            self._want_sha256(said)
+            mismatch = S3Error("BadDigest", "the body's MD5 does not match content-md5")
+            self._wanted.append((self.md5, wanted, mismatch))
+        if not self._wrapped and declared != UNSIGNED:
+            self._want_sha256(declared)
         if summed:
             self._choose_checksum(headers)
 
@@ -92,11 +98,13 @@ class Payload:
             raise S3Error("MissingContentLength", "x-amz-decoded-content-length is missing")
         return length
 
-    def _want_sha256(self, said: str) -> None:
-        if not re.fullmatch("[0-9a-f]{64}", said):
-            raise S3Error("InvalidArgument", f"x-amz-content-sha256 cannot be {said}")
-        wrong = S3Error("XAmzContentSHA256Mismatch", "the body is not the one that was signed")
-        self._wanted.append((self._digest(hashlib.sha256()), bytes.fromhex(said), wrong))
+    def _want_sha256(self, declared: str) -> None:
+        if not re.fullmatch("[0-9a-f]{64}", declared):
+            raise S3Error("InvalidArgument", f"x-amz-content-sha256 cannot be {declared}")
+        mismatch = S3Error(
+            "XAmzContentSHA256Mismatch", "the body does not match x-amz-content-sha256"
+        )
+        self._wanted.append((self._digest(hashlib.sha256()), bytes.fromhex(declared), mismatch))
 
     def _choose_checksum(self, headers: Mapping[str, str]) -> None:
         given = digests.named_in(headers)
@@ -105,7 +113,7 @@ class Payload:
             self._announced = trailer
             given.append(trailer.removeprefix(digests.PREFIX))
         if len(given) > 1:
-            raise S3Error("InvalidRequest", "one checksum is taken, not several")
+            raise S3Error("InvalidRequest", "a request may have only one checksum")
         chosen = headers.get("x-amz-sdk-checksum-algorithm", "").lower()
         if not given and not chosen:
             return
@@ -119,8 +127,10 @@ class Payload:
         assert self.checksum is not None
         name, digest = self.checksum
         wanted = digests.decode(value, digests.size_of(name), digests.PREFIX + name)
-        wrong = S3Error("BadDigest", f"the body has another {name.upper()} than the request says")
-        self._wanted.append((digest, wanted, wrong))
+        mismatch = S3Error(
+            "BadDigest", f"the body's {name.upper()} does not match the checksum in the request"
+        )
+        self._wanted.append((digest, wanted, mismatch))
 
     def _digest(self, digest: Digest) -> Digest:
         self._digests.append(digest)
@@ -144,30 +154,32 @@ class Payload:
         return count
 
     async def read(self, most: int) -> bytes:
-        """Give a whole body that was checked. Raises S3Error, also beyond `most`."""
+        """Read and verify the entire body. Raises S3Error, also if it exceeds the size limit."""
         if (self.length or 0) > most:
-            raise S3Error("EntityTooLarge", f"this body has {most} bytes at most")
+            raise S3Error("EntityTooLarge", f"the request body exceeds the limit of {most} bytes")
         data = bytearray(most + 1 if self.length is None else self.length + 1)
         view, size = memoryview(data), 0
         while count := await self.receive_into(view[size:]):
             size += count
-            carry_out(self.take_due())  # or each of a million short chunks leaves something due
+            carry_out(self.take_due())  # or a million short chunks would each queue work
             if size > most:
-                raise S3Error("EntityTooLarge", f"this body has {most} bytes at most")
+                raise S3Error(
+                    "EntityTooLarge", f"the request body exceeds the limit of {most} bytes"
+                )
         self.finish()
         return bytes(view[:size])
 
     def take_due(self) -> list[Callable[[], None]]:
-        """Give what is to be done for the digests, to be done in order, and before what follows."""
+        """Dequeue the pending hashing work, which must run in order and before any later work."""
         due, self.due = self.due, []
         return due
 
     def finish(self) -> None:
-        """Say, after the last byte, whether all that came is what was announced. Raises S3Error."""
+        """Verify the body's checksums after its last byte has been read. Raises S3Error."""
         carry_out(self.take_due())
-        for digest, wanted, wrong in self._wanted:
+        for digest, wanted, mismatch in self._wanted:
             if digest.digest() != wanted:
-                raise wrong
+                raise mismatch
 
     def _take(self, data: memoryview, chunk: Digest | None) -> None:
         if chunk is not None:
@@ -182,7 +194,7 @@ class Payload:
         if self._announced:
             raise S3Error("IncompleteBody", f"the body lacks its trailer {self._announced}")
 
-    # --- unwrapping
+    # --- aws-chunked decoding
 
     async def _unwrap(self, buffer: memoryview) -> int:
         if not self._left:
@@ -202,21 +214,21 @@ class Payload:
     async def _next_chunk(self) -> None:
         if not self._first:
             if await self._line(strict=True):
-                raise S3Error("IncompleteBody", "a chunk is longer than it says")
+                raise S3Error("IncompleteBody", "a chunk is longer than its declared size")
             self._close_chunk()
         self._first = False
-        found = _CHUNK.fullmatch(await self._line(strict=True))
-        if found is None or bool(found[2]) != bool(self._previous):
+        match = _CHUNK.fullmatch(await self._line(strict=True))
+        if match is None or bool(match[2]) != bool(self._previous):
             raise S3Error("InvalidRequest", "a chunk does not begin with its size and signature")
-        self._left = int(found[1], 16)
-        if found[2]:
-            self._chunk, self._chunk_signature = hashlib.sha256(), found[2].decode()
+        self._left = int(match[1], 16)
+        if match[2]:
+            self._chunk, self._chunk_signature = hashlib.sha256(), match[2].decode()
             if not self._left:
                 self._close_chunk()
 
     def _close_chunk(self) -> None:
-        """Have the signature of the chunk that ended compared."""
-        chunk, said = self._chunk, self._chunk_signature
+        """Queue the signature check for the body chunk that just ended."""
+        chunk, declared = self._chunk, self._chunk_signature
         if chunk is None:
             return
         self._chunk = None
@@ -224,10 +236,12 @@ class Payload:
         def compare() -> None:
             assert self._signed is not None
             digest = chunk.digest().hex()
-            right = self._signed.sign("PAYLOAD", self._previous, _EMPTY, digest)
-            if right != said:
-                raise S3Error("SignatureDoesNotMatch", "a chunk of the body is not as signed")
-            self._previous = right
+            expected = self._signed.sign("PAYLOAD", self._previous, _EMPTY, digest)
+            if expected != declared:
+                raise S3Error(
+                    "SignatureDoesNotMatch", "the signature of a body chunk does not match"
+                )
+            self._previous = expected
 
         self.due.append(compare)
 
@@ -253,11 +267,13 @@ class Payload:
         if self._previous:
             self.due.append(lambda: self._compare_trailer(lines, signature))
 
-    def _compare_trailer(self, lines: list[bytes], said: str) -> None:
+    def _compare_trailer(self, lines: list[bytes], declared: str) -> None:
         assert self._signed is not None
         digest = hashlib.sha256(b"".join(lines)).hexdigest()
-        if self._signed.sign("TRAILER", self._previous, digest) != said:
-            raise S3Error("SignatureDoesNotMatch", "what follows the body is not as signed")
+        if self._signed.sign("TRAILER", self._previous, digest) != declared:
+            raise S3Error(
+                "SignatureDoesNotMatch", "the signature of the body's trailer does not match"
+            )
 
     async def _line(self, *, strict: bool = False) -> bytes:
         """Read a line; `strict`: it frames a chunk. Some SDKs end a trailer with a bare LF."""
@@ -266,18 +282,18 @@ class Payload:
             if strict and not line.endswith(b"\r\n"):
                 raise S3Error("InvalidRequest", "the lines around a chunk must end with CRLF")
             return line.rstrip(b"\r\n")
-        if not line and not self._open:  # some leave the last one away
+        if not line and not self._open:  # some clients omit the final line
             return b""
         raise S3Error("IncompleteBody", "the body ends before its last chunk")
 
 
 def _is_wrapped(headers: Mapping[str, str]) -> bool:
-    """Tell whether a client that signs no body has wrapped it: SDKs do that without keys, too."""
+    """Return whether an unsigned body is `aws-chunked`; SDKs use that even without keys."""
     encoding = headers.get("content-encoding", "")
     return "aws-chunked" in encoding and "x-amz-decoded-content-length" in headers
 
 
 def carry_out(due: list[Callable[[], None]]) -> None:
-    """Do what is due; in any thread. Raises S3Error."""
-    for one in due:
-        one()
+    """Run queued hashing work in order, in any thread. Raises S3Error."""
+    for step in due:
+        step()

@@ -1,4 +1,4 @@
-"""Headers that stand in the query: a presigned address has to say all, and SDKs move them there."""
+"""Extracts the headers that SDKs move into the query string of a presigned URL."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ _MOVED = re.compile(
     r"|storage-class|(source-)?expected-bucket-owner|bypass-governance-retention|mfa"
     r"|object-ownership|bucket-object-lock-[a-z]+|max-parts|part-number-marker)"
 )
-"""Those that say what is to be done. Not among them are the checksums of the body: the SDK for
-JavaScript signs that of an empty one. Metadata are text, not bytes: see `object_operations.told`.
+"""Matches the `x-amz-` headers that are accepted as query parameters.
+
+Body checksums are excluded, because the JavaScript SDK signs the checksum of an empty body. User
+metadata is text rather than bytes: see `object_operations.headers_with_metadata`.
 """
 
 
 def with_query_headers(request: Request, query: Mapping[str, str]) -> Request:
-    """Give a request as it is meant; a header that was sent goes before one in the query."""
+    """Merge headers from the query into a request. Real headers take precedence."""
     names = (name for name in query if _MOVED.fullmatch(name.lower()))
     moved = {name.lower(): as_header(query[name]) for name in names}
     return replace(request, headers={**moved, **request.headers}) if moved else request
 
 
 def as_header(text: str) -> str:
-    """Give a text of the query as headers are read: a character for each byte."""
+    """Convert a query value to the header representation: one character per byte."""
     return text.encode("utf-8", "surrogateescape").decode("latin-1")

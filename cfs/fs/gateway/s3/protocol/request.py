@@ -1,4 +1,4 @@
-"""One request, taken apart: what it is about, and who asks."""
+"""A parsed S3 request: its bucket, key, operation and user."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from cfs.net.http.message import Request, Response
 
 XML = {"content-type": "application/xml"}
 DOCUMENT_BYTES_MAX = 2 << 20
-"""The longest a client sends: a thousand keys to remove, ten thousand parts to join."""
+"""Maximum XML request size: enough for 1,000 keys to delete or 10,000 parts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ask:
-    """A request for an operation."""
+    """A parsed and authenticated S3 request."""
 
     request: Request
     query: Mapping[str, str]
     bucket: str
     key: bytes
     operation: str
-    """Its name in the S3 API."""
+    """The operation's name in the S3 API."""
     action: str
-    """The operation, as policies call it."""
+    """The operation's action name in bucket policies."""
     signed: Signed | None
     access: Access
 
@@ -41,11 +41,11 @@ class Ask:
 
     @property
     def user(self) -> Key | None:
-        """The access key; None: nobody said who he is."""
+        """The requester's access key; None for an anonymous request."""
         return None if self.signed is None else self.signed.key
 
     def person(self, uid: int) -> Content:
-        """Describe a user in an answer by uid; callers with a key also get the name."""
+        """Return the ID and DisplayName elements of a user; anonymous callers see only the uid."""
         user = self.user
         if user is not None and user.uid != uid:
             user = key_of_user(uid, self.access)
@@ -53,34 +53,34 @@ class Ask:
         return [("ID", str(uid)), ("DisplayName", name)]
 
     def key_in(self, name: str) -> bytes:
-        """Give a key, or a part of one, that the query names; empty: it names none."""
+        """Return a query parameter as object key bytes; empty if it is absent."""
         return key_of(self.query.get(name, ""))
 
     def number(self, name: str, default: int, most: int) -> int:
-        """Give a number of the query or a header, bounded. Raises InvalidArgument."""
+        """Return an integer parameter or header, capped at a limit. Raises InvalidArgument."""
         text = self.query.get(name) or self.headers.get(name, "")
         if not text:
             return default
         number = read_decimal(text)
         if number is None or len(text) > 10:
             raise S3Error(
-                "InvalidArgument", f"{name} is a number from 0 on, not {text}",
+                "InvalidArgument", f"{name} must be a non-negative integer, not {text}",
                 ArgumentName=name, ArgumentValue=text,
             )  # fmt: skip
         return min(number, most)
 
 
 def key_of(text: str) -> bytes:
-    """Give the bytes of a key that was decoded; those that are no UTF-8 came as surrogates."""
+    """Encode a decoded object key as bytes, restoring invalid UTF-8 from surrogates."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def taken_apart(path: str) -> tuple[str, bytes]:
-    """Give the bucket and the key of a path; either may be empty."""
+    """Split a URL path into bucket name and object key; either may be empty."""
     bucket, _, key = unquote_to_bytes(path)[1:].partition(b"/")
     return bucket.decode("utf-8", "replace"), key
 
 
 def xml(name: str, content: Content, status: int = 200) -> Response:
-    """Answer with a document."""
+    """Build an HTTP response with an XML document as its body."""
     return Response(status=status, headers=XML, body=document(name, content))

@@ -1,7 +1,7 @@
-"""Answers that are no plain document: a refusal, and the answer of work that takes long.
+"""S3 error responses, and keep-alive responses for slow operations.
 
-Clients give up when nothing comes for a minute. So a slow answer begins at once with 200, goes on
-with blanks, and ends with the result or the error: as S3's own, which clients know how to read.
+Clients time out after a minute without data. Like Amazon S3, a slow response therefore starts
+immediately with status 200, sends spaces, and ends with the result or an error document.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from cfs.fs.gateway.s3.protocol.request import XML
 from cfs.net.http.message import Pieces, Request, Response
 
 BLANK_S = 5.0
-"""Between two blanks of a slow answer."""
+"""Interval between the keep-alive spaces of a slow response."""
 
 _LOG = structlog.get_logger()
 
 
 def refusal(error: S3Error, path: str, request_id: str) -> Response:
-    """Word an error."""
+    """Build the HTTP response for an S3 error."""
     return Response(
         status=error.status, headers=XML | error.headers, body=_document(error, path, request_id)
     )
 
 
 def failure(error: CfsError, request: Request) -> Response:
-    """Word what an operation raised."""
+    """Build the S3 error response for a failed operation, logging internal errors."""
     return refusal(_logged(error, request), request.path, request.id)
 
 
 def slow_answer(
     request: Request, headers: Mapping[str, str], result: Callable[[], Awaitable[bytes]]
 ) -> Response:
-    """Answer with the document that `result` will give."""
+    """Build a response that sends keep-alive spaces until `result` returns its document."""
     done = trio.Event()
     document = b""
 
@@ -62,10 +62,10 @@ def slow_answer(
 
 
 def _logged(error: CfsError, request: Request) -> S3Error:
-    said = translated(error)
-    if said.name == "InternalError":
+    s3_error = translated(error)
+    if s3_error.name == "InternalError":
         _LOG.error("s3_request_failed", id=request.id, error=str(error))
-    return said
+    return s3_error
 
 
 def _document(error: S3Error, path: str, request_id: str) -> bytes:

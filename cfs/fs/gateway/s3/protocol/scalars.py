@@ -1,7 +1,7 @@
-"""Numbers and dates in what clients send: read, or said to be none.
+"""Parses numbers and dates from clients, returning None for invalid input.
 
-Python's own readers raise more than one kind of error for such texts. What it means that a text is
-no number or no date is left to the caller.
+Python's own parsers raise several different exceptions for such input. The caller decides how to
+treat an invalid value.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 
 DIGITS_MAX = 100
-"""More than any number here needs, and fewer than `int` refuses."""
+"""Maximum digits in a number: more than S3 needs, and below the limit of `int`."""
 
 
 def read_decimal(text: str) -> int | None:
-    """Read a number from 0 on, in ASCII digits alone; None: it is none."""
+    """Parse a non-negative integer of ASCII digits; return None if it is invalid."""
     return int(text) if len(text) <= DIGITS_MAX and text.isascii() and text.isdecimal() else None
 
 
 def read_http_date(text: str) -> datetime | None:
-    """Read a date as headers have it, in UTC unless it names a zone; None: it is none."""
+    """Parse an HTTP date, in UTC by default; return None if it is invalid."""
     try:
-        moment = parsedate_to_datetime(text)
+        date = parsedate_to_datetime(text)
     except (ValueError, TypeError, OverflowError):
         return None
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    return date if date.tzinfo else date.replace(tzinfo=UTC)

@@ -13,18 +13,20 @@ from cfs.fs.gateway.s3.protocol.digests import ALGORITHMS
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 Shape = Mapping[str, tuple[int, "Shape"]]
-"""By the name of a child: how often it may occur, and its own children."""
+"""An XML element's schema: each child's maximum count and schema, by name."""
 
 
 def _shape(*texts: str, **nested: Shape | tuple[int, Shape]) -> Shape:
-    """Describe an element; a child occurs once unless it comes with a count."""
-    counted = {name: one if isinstance(one, tuple) else (1, one) for name, one in nested.items()}
+    """Build an XML element's schema; a child occurs at most once unless given a count."""
+    counted = {
+        name: child if isinstance(child, tuple) else (1, child) for name, child in nested.items()
+    }
     return {name: (1, {}) for name in texts} | counted
 
 
 _TAG = _shape("Key", "Value")
 _TAGS = (1000, _TAG)
-"""More than any operation takes, so that it can name its own limit."""
+"""The schema of tag lists; generous, so that each operation reports its own limit."""
 _TEXTS: tuple[int, Shape] = (1000, {})
 _SIZES = ("ObjectSizeGreaterThan", "ObjectSizeLessThan")
 _CHECKSUMS = tuple(f"Checksum{name.upper()}" for name in ALGORITHMS)
@@ -67,7 +69,7 @@ SHAPES: Mapping[str, Shape] = {
     "Tagging": _shape(TagSet=_shape(Tag=_TAGS)),
     "VersioningConfiguration": _shape("Status", "MfaDelete"),
 }
-"""By the name of the outermost element."""
+"""The schema of each XML request document, by root element name."""
 
 UNSUPPORTED = frozenset({
     "Transition", "NoncurrentVersionTransition", "Location", "Bucket", "ChecksumXXHASH3",
@@ -77,25 +79,25 @@ UNSUPPORTED = frozenset({
 
 
 class ShapeCheck:
-    """Follows a parser through one document."""
+    """Validates an XML document against its schema while it is parsed."""
 
     def __init__(self, name: str) -> None:
         self._open: list[tuple[str, Shape, dict[str, int]]] = [("", {name: (1, SHAPES[name])}, {})]
 
     def enter(self, name: str) -> None:
-        """Check an element that begins. Raises MalformedXML, NotImplemented."""
+        """Validate an XML start tag. Raises MalformedXML, NotImplemented."""
         parent, shape, counts = self._open[-1]
         if not parent and name not in shape:
-            raise S3Error("MalformedXML", f"<{next(iter(shape))}> is wanted, not <{name}>")
+            raise S3Error("MalformedXML", f"expected <{next(iter(shape))}>, not <{name}>")
         if name not in shape:
             code = "NotImplemented" if name in UNSUPPORTED else "MalformedXML"
             raise S3Error(code, f"<{name}> is not supported in <{parent}>")
-        most, inner = shape[name]
+        limit, inner = shape[name]
         counts[name] = counts.get(name, 0) + 1
-        if counts[name] > most:
-            raise S3Error("MalformedXML", f"<{parent}> takes at most {most} <{name}>")
+        if counts[name] > limit:
+            raise S3Error("MalformedXML", f"<{parent}> takes at most {limit} <{name}>")
         self._open.append((name, inner, {}))
 
     def leave(self) -> None:
-        """Note that the innermost element has ended."""
+        """Record the end of the innermost open XML element."""
         self._open.pop()

@@ -1,4 +1,4 @@
-"""Tags: names and values that people give objects and buckets."""
+"""Parses, validates and formats the tags of S3 objects and buckets."""
 
 from __future__ import annotations
 
@@ -8,37 +8,39 @@ from cfs.fs.gateway.s3.protocol.documents import Content, Tree, parse
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 TAGS_MAX = 10
-"""Of an object."""
+"""Maximum number of tags on an object."""
 BUCKET_TAGS_MAX = 50
 
 
 def check_tags(tags: Mapping[str, str], most: int = TAGS_MAX) -> None:
-    """Refuse tags that S3 does not have. Raises InvalidTag, BadRequest."""
+    """Enforce S3's limits on tag count and length. Raises InvalidTag, BadRequest."""
     if len(tags) > most:
-        raise S3Error("BadRequest", f"there can be {most} tags at most")
+        raise S3Error("BadRequest", f"at most {most} tags are allowed")
     for name, value in tags.items():
         if not 0 < len(name) <= 128 or len(value) > 256:
-            raise S3Error("InvalidTag", "a tag has a name of 128 and a value of 256 characters")
+            raise S3Error(
+                "InvalidTag", "a tag's key must have 1 to 128 characters, and its value at most 256"
+            )
 
 
 def read_tags(body: bytes, most: int = TAGS_MAX) -> dict[str, str]:
-    """Read the document of tags. Raises S3Error."""
+    """Parse a `Tagging` XML document. Raises S3Error."""
     sets = parse(body, "Tagging").all("TagSet")
     if len(sets) != 1:
-        raise S3Error("MalformedXML", "<Tagging> has one <TagSet>")
+        raise S3Error("MalformedXML", "<Tagging> must contain exactly one <TagSet>")
     return tags_in(sets[0], most)
 
 
 def tags_in(element: Tree, most: int) -> dict[str, str]:
     """Read the `Tag` children of an element. Raises S3Error."""
-    said = [(tag.get("Key"), tag.get("Value")) for tag in element.all("Tag")]
-    tags = dict(said)
-    if len(tags) < len(said):
-        raise S3Error("InvalidTag", "two tags have one name")
+    pairs = [(tag.get("Key"), tag.get("Value")) for tag in element.all("Tag")]
+    tags = dict(pairs)
+    if len(tags) < len(pairs):
+        raise S3Error("InvalidTag", "tag keys must be unique")
     check_tags(tags, most)
     return tags
 
 
 def tag_elements(tags: Mapping[str, str]) -> list[tuple[str, Content]]:
-    """Give tags as elements of a document."""
+    """Return tags as XML elements."""
     return [("Tag", [("Key", name), ("Value", value)]) for name, value in tags.items()]

@@ -10,7 +10,7 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 
 
 def check_whole(headers: Mapping[str, str], whole: Notes) -> None:
-    """Compare the checksum headers with what the parts add up to. Raises S3Error."""
+    """Compare the checksum headers with the parts' combined checksum. Raises S3Error."""
     for name in digests.named_in(headers):
         digests.make(name)
         if name not in whole.checksum:
@@ -20,7 +20,10 @@ def check_whole(headers: Mapping[str, str], whole: Notes) -> None:
                 "CreateMultipartUpload, and send it with every part",
             )
         if whole.checksum[name].partition("-")[0] != headers[digests.PREFIX + name].split("-")[0]:
-            raise S3Error("BadDigest", f"the parts do not give the {name.upper()} that is expected")
+            raise S3Error(
+                "BadDigest",
+                f"the combined {name.upper()} of the parts does not match the expected checksum",
+            )
     kind = "COMPOSITE" if whole.composite else "FULL_OBJECT"
     if whole.checksum and (headers.get("x-amz-checksum-type") or kind).upper() != kind:
         raise S3Error("BadDigest", f"the upload was begun with the checksum type {kind}")

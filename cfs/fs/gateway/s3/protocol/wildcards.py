@@ -1,7 +1,7 @@
-"""Patterns of policies and CORS rules: `*` stands for any characters, `?` may stand for one.
+"""Wildcard patterns of policies and CORS rules: `*` for any string, `?` for one character.
 
-What lies between two stars is taken at the first place where it fits, which leaves most room for
-the rest. So no choice is taken back, and stars do not multiply the time as they do in a regular
+Each piece between two stars is matched at its earliest position, which leaves the most text for the
+rest. There is no backtracking, so stars do not multiply the running time as they do in a regular
 expression.
 """
 
@@ -12,7 +12,7 @@ from functools import lru_cache
 
 
 def fits(pattern: str, text: str, *, marks: bool = True) -> bool:
-    """Tell whether a whole text fits a pattern; without `marks`, `?` stands for itself."""
+    """Return whether a whole string matches a pattern. Without `marks`, `?` is literal."""
     find = _find_marked if marks and "?" in pattern else str.find
     first, *pieces = pattern.split("*")
     if find(text, first, 0, len(first)) < 0:
@@ -32,9 +32,9 @@ def fits(pattern: str, text: str, *, marks: bool = True) -> bool:
 
 
 def _find_marked(text: str, piece: str, start: int, end: int, /) -> int:
-    """Do as `str.find`, with `?` for any character."""
-    found = _compiled(piece).search(text, start, end)
-    return -1 if found is None else found.start()
+    """Search like `str.find`, with `?` matching any character."""
+    match = _compiled(piece).search(text, start, end)
+    return -1 if match is None else match.start()
 
 
 @lru_cache(maxsize=256)

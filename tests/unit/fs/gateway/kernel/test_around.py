@@ -1,4 +1,4 @@
-"""When the kernel is given what lies around random reads, and who waits for it."""
+"""Tests of page cache prefetching around random reads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ INO, FH, SIZE = 7, 3, 4 * REGION_BYTES
 
 
 class Ports:
-    """A file as `Files` shows it, and what the kernel is given of it."""
+    """A fake `Files` and `Invalidator` for one file, which records the prefetched regions."""
 
     def __init__(self) -> None:
         self.lease: int | None = 1
@@ -51,13 +51,13 @@ class Ports:
 
 
 async def filled(ports: Ports, fh: int = FH, *, while_reading: Any = None) -> list[int]:
-    """Read all over the file, then in its region 2; give the regions the kernel was given."""
+    """Simulate random reads in regions 0 and 2; return the regions that were prefetched."""
     around = Around(ports, ports)  # type: ignore[arg-type]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(around.run)
         for number in range(SIZE // REGION_BYTES * READS_EACH):
             around.fetched(INO, fh, number % 2 * REGION_BYTES // 2, 4096)
-            around.fetched(INO, fh, 0, 1 << 20)  # not a small one
+            around.fetched(INO, fh, 0, 1 << 20)  # too large to count
         for _ in range(READS):
             around.fetched(INO, fh, 2 * REGION_BYTES + 5, 4096)
         await trio.testing.wait_all_tasks_blocked()
@@ -80,14 +80,14 @@ async def filled(ports: Ports, fh: int = FH, *, while_reading: Any = None) -> li
     return sorted(ports.stored)
 
 
-def test_regions_that_reads_fell_into_are_filled() -> None:
+def test_regions_with_several_random_reads_are_prefetched() -> None:
     async def main() -> None:
         assert await filled(Ports()) == [0, 2]
 
     trio.run(main)
 
 
-def test_nothing_is_given_that_may_be_old_on_arrival() -> None:
+def test_data_that_may_be_stale_is_not_stored_in_the_page_cache() -> None:
     async def main() -> None:
         written, unleased, recalled, closed = Ports(), Ports(), Ports(), Ports()
         written.written = True
@@ -103,7 +103,7 @@ def test_nothing_is_given_that_may_be_old_on_arrival() -> None:
     trio.run(main)
 
 
-def test_a_file_that_few_reads_fell_into_or_too_large_is_left_alone() -> None:
+def test_rarely_read_and_huge_files_are_not_prefetched() -> None:
     async def main() -> None:
         large, rare = Ports(), Ports()
         large.size = 1 << 50

@@ -1,7 +1,7 @@
-"""The order of answers that keeps a kernel from taking its own zeroes for bytes of a file.
+"""Tests that a zero-padded page is invalidated before the kernel learns a larger file size.
 
-The kernel played here keeps pages as Linux does: what a READ lacks is filled up with zeroes, and a
-size that any answer tells counts at once, whatever is in the pages.
+The fake kernel behaves like Linux: it pads a short READ with zeroes, and applies the size in any
+reply immediately, regardless of its cached pages.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ class Pages:
 
 
 async def opened(kernel: Kernel, ino: int, flags: int) -> int:
-    found: int = OPEN.unpack(await kernel.ask(Opcode.OPEN, Struct("=II").pack(flags, 0), node=ino))[
-        0
-    ]
-    return found
+    handle: int = OPEN.unpack(
+        await kernel.ask(Opcode.OPEN, Struct("=II").pack(flags, 0), node=ino)
+    )[0]
+    return handle
 
 
 async def begin(kernel: Kernel, pages: Pages, how: int, *, reads: int = 8) -> tuple[int, int, int]:
-    """Make a file of 100 bytes and read its page; give it, and handles to write and to read."""
+    """Create and read a 100-byte file; return its inode, a write handle and a read handle."""
     await kernel.ask(Opcode.INIT, init())
-    made = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
-    ino = ENTRY.unpack_from(made)[0]
+    created = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
+    ino = ENTRY.unpack_from(created)[0]
     writer, reader = await opened(kernel, ino, how), await opened(kernel, ino, os.O_RDONLY)
     await kernel.ask(Opcode.WRITE, write(writer, 0, how), node=ino)
     page_of = SPAN.pack(reader, 0, 4096, 0, 0, 0, 0)
@@ -69,7 +69,7 @@ def write(fh: int, offset: int, how: int) -> bytes:
     return SPAN.pack(fh, offset, 100, 0, 0, how, 0) + b"x" * 100
 
 
-TELL = {
+SIZE_REQUESTS = {
     "getattr": (Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), SIZE_IN_ATTRS),
     "statx": (Opcode.STATX, Struct("=IIQII").pack(0, 0, 0, 0, 0), SIZE_IN_STATX),
     "setattr": (Opcode.SETATTR, MODE, SIZE_IN_ATTRS),
@@ -79,49 +79,49 @@ TELL = {
 
 
 @pytest.mark.parametrize("how", [os.O_WRONLY | os.O_APPEND, os.O_WRONLY | os.O_DIRECT])
-def test_nothing_tells_a_larger_size_before_the_page_with_zeroes_has_gone(how: int) -> None:
+def test_no_reply_reports_a_larger_size_before_the_padded_page_is_dropped(how: int) -> None:
     async def main() -> None:
         pages = Pages()
         async with open_world() as world, serving(world, pages.notify) as (kernel, _):
             ino, writer, _ = await begin(kernel, pages, how)
-            asked = {"write": kernel.send(Opcode.WRITE, write(writer, 100, how), node=ino)}
-            for name, (opcode, body, _) in TELL.items():
+            pending = {"write": kernel.send(Opcode.WRITE, write(writer, 100, how), node=ino)}
+            for name, (opcode, body, _) in SIZE_REQUESTS.items():
                 inside = opcode in {Opcode.LOOKUP, Opcode.LINK}
                 more = Struct("=Q").pack(ino) if opcode == Opcode.LINK else b""
-                asked[name] = kernel.send(opcode, more + body, node=1 if inside else ino)
+                pending[name] = kernel.send(opcode, more + body, node=1 if inside else ino)
             await trio.to_thread.run_sync(pages.locked.wait, 20)
             await trio.testing.wait_all_tasks_blocked(0.02)
             sentinel = kernel.send(Opcode.STATFS)
             await kernel.answer(sentinel)
-            assert not kernel.answers, "told while the kernel had a page with zeroes of its own"
+            assert not kernel.answers, "a size was reported while the kernel had a zero-padded page"
             pages.unlocked.set()
-            for name, (_, _, at) in TELL.items():
-                error, body = await kernel.answer(asked[name])
+            for name, (_, _, at) in SIZE_REQUESTS.items():
+                error, body = await kernel.answer(pending[name])
                 assert not error
                 assert pages.zeroes_from is None
                 assert Struct("=Q").unpack_from(body, at)[0] == 200, name
-            assert await kernel.answer(asked["write"]) == (0, Struct("=II").pack(100, 0))
+            assert await kernel.answer(pending["write"]) == (0, Struct("=II").pack(100, 0))
             assert pages.drops == 1
 
     trio.run(main)
 
 
-def test_what_the_kernel_puts_into_its_pages_itself_needs_no_drop() -> None:
+def test_buffered_writes_need_no_invalidation() -> None:
     async def main() -> None:
         pages = Pages()
         async with open_world() as world, serving(world, pages.notify) as (kernel, _):
             ino, writer, _ = await begin(kernel, pages, os.O_WRONLY)
             for number in range(1, 5):
                 await kernel.ask(Opcode.WRITE, write(writer, 100 * number, 1), node=ino)
-                told = await kernel.ask(Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), node=ino)
-                assert Struct("=Q").unpack_from(told, SIZE_IN_ATTRS)[0] == 100 * (number + 1)
+                reply = await kernel.ask(Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), node=ino)
+                assert Struct("=Q").unpack_from(reply, SIZE_IN_ATTRS)[0] == 100 * (number + 1)
             assert not pages.drops
 
     trio.run(main)
 
 
-def test_a_thread_that_reads_and_appends_in_turn_waits_for_no_drop() -> None:
-    """The kernel has dropped the page before it sent the write, and nobody else has read it."""
+def test_a_thread_that_alternates_reads_and_appends_needs_no_invalidation() -> None:
+    """The kernel drops the page before sending the write, and no other thread has read it."""
 
     async def main() -> None:
         pages = Pages()
@@ -129,14 +129,14 @@ def test_a_thread_that_reads_and_appends_in_turn_waits_for_no_drop() -> None:
             how = os.O_WRONLY | os.O_APPEND
             ino, writer, _ = await begin(kernel, pages, how, reads=9)
             await kernel.ask(Opcode.WRITE, write(writer, 100, how), node=ino)
-            told = await kernel.ask(Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), node=ino)
-            assert Struct("=Q").unpack_from(told, SIZE_IN_ATTRS)[0] == 200
+            reply = await kernel.ask(Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), node=ino)
+            assert Struct("=Q").unpack_from(reply, SIZE_IN_ATTRS)[0] == 200
             assert not pages.drops
 
     trio.run(main)
 
 
-def test_a_listing_leaves_the_size_out_while_the_page_is_there() -> None:
+def test_readdirplus_omits_attributes_while_the_padded_page_is_cached() -> None:
     async def main() -> None:
         pages = Pages()
         async with open_world() as world, serving(world, pages.notify) as (kernel, _):

@@ -1,4 +1,4 @@
-"""When names may live in the kernel, and when a lease on their directory may be given back."""
+"""Tests of the kernel's directory entry timeouts, and their expiry on lease recall."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 
 
 class Kernel:
-    """Expires names when the directory is not locked."""
+    """A fake kernel that expires directory entries once the directory is unlocked."""
 
     def __init__(self) -> None:
         self.expired: list[tuple[int, list[bytes]]] = []
@@ -58,7 +58,7 @@ def give(entries: Entries, name: bytes, *, raced: int | None = None, parent: int
     return entries.give(parent, name, 3.0, raced=raced)
 
 
-def test_names_are_expired_once_and_then_left_alone_for_a_while() -> None:
+def test_a_recall_expires_entries_once_and_suspends_caching_with_backoff() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         assert give(entries, b"a") == give(entries, b"b") == ENTRY_S
         assert entries.give(7, b"c", 0.25, raced=None) == 0.25
@@ -79,7 +79,7 @@ def test_names_are_expired_once_and_then_left_alone_for_a_while() -> None:
     run(scenario)
 
 
-def test_names_that_are_over_by_themselves_need_nothing() -> None:
+def test_timed_out_entries_need_no_notification() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         give(entries, b"a")
         clock.jump(ENTRY_S + MARGIN_S + 0.01)
@@ -89,7 +89,7 @@ def test_names_that_are_over_by_themselves_need_nothing() -> None:
     run(scenario)
 
 
-def test_a_locked_directory_holds_a_lease_no_longer_than_a_lifetime() -> None:
+def test_a_locked_directory_delays_a_recall_by_at_most_the_entry_timeout() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         give(entries, b"a")
         kernel.unlocked.clear()
@@ -113,7 +113,7 @@ def test_a_locked_directory_holds_a_lease_no_longer_than_a_lifetime() -> None:
     run(scenario)
 
 
-def test_a_refreshed_name_is_expired_again() -> None:
+def test_a_revalidated_entry_is_expired_twice() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         give(entries, b"a")
         give(entries, b"b", raced=5)
@@ -128,7 +128,7 @@ def test_a_refreshed_name_is_expired_again() -> None:
     run(scenario)
 
 
-def test_a_moved_name_takes_its_lifetime_with_it() -> None:
+def test_a_renamed_entry_keeps_its_timeout() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         give(entries, b"a")
         assert entries.moved(7, b"never given", 8, b"x") == 0.0
@@ -140,8 +140,8 @@ def test_a_moved_name_takes_its_lifetime_with_it() -> None:
     run(scenario)
 
 
-def test_a_name_that_is_to_change_is_looked_up_again_first() -> None:
-    """Its request is refused once; the kernel comes back with it when it has no life left."""
+def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
+    """The request fails once with ESTALE, and the kernel retries with the entry uncached."""
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -167,8 +167,8 @@ def test_a_name_that_is_to_change_is_looked_up_again_first() -> None:
 
 
 @pytest.mark.parametrize("refused", [b"", FsError(errno.EEXIST)])
-def test_a_change_that_is_answered_at_once_has_come_again(refused: bytes | FsError) -> None:
-    """Its thread's next one is refused as the first one was, and not kept waiting."""
+def test_a_change_that_completes_immediately_counts_as_the_retry(refused: bytes | FsError) -> None:
+    """The thread's next change gets its own ESTALE instead of waiting for the timeout."""
 
     async def later() -> bytes:
         return b""
@@ -199,15 +199,15 @@ def test_a_change_that_is_answered_at_once_has_come_again(refused: bytes | FsErr
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_change_that_is_refused_is_not_begun_and_says_nothing() -> None:
-    async def asking() -> bytes:
+def test_a_refused_change_never_starts_and_emits_no_warning() -> None:
+    async def send() -> bytes:
         raise AssertionError("nothing is sent")
 
-    async def change(asked: Awaitable[bytes]) -> bytes:
-        return await asked
+    async def change(sending: Awaitable[bytes]) -> bytes:
+        return await sending
 
     def handler(_: Any) -> Any:
-        return change(asking())
+        return change(send())
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel, clock
@@ -221,7 +221,7 @@ def test_a_change_that_is_refused_is_not_begun_and_says_nothing() -> None:
     run(scenario)
 
 
-def test_whoever_does_not_look_a_name_up_again_waits_for_its_end() -> None:
+def test_a_retry_without_a_lookup_waits_for_the_entry_timeout() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         clock.autojump_threshold = 0
@@ -239,7 +239,7 @@ def test_whoever_does_not_look_a_name_up_again_waits_for_its_end() -> None:
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noqa: FBT001
-    """They do not come again, or, below a system call on an overlay, with another name."""
+    """In-kernel callers never retry or, under overlayfs, retry with a different name."""
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -256,7 +256,7 @@ def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noq
     run(scenario)
 
 
-def test_a_change_is_never_refused_twice_however_late_it_comes_back() -> None:
+def test_a_late_retry_is_not_refused_again() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         clock.autojump_threshold = 0
@@ -272,8 +272,8 @@ def test_a_change_is_never_refused_twice_however_late_it_comes_back() -> None:
     run(scenario)
 
 
-def test_whoever_waits_long_for_the_directory_does_not_make_others_wait_longer() -> None:
-    """What it looks up again has no life, or it would hold the directory until that is over."""
+def test_a_long_wait_for_the_directory_lock_does_not_delay_other_callers() -> None:
+    """The retried entry stays uncached, or the caller would hold the lock until it expired."""
 
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
@@ -291,12 +291,12 @@ def test_whoever_waits_long_for_the_directory_does_not_make_others_wait_longer()
     run(scenario)
 
 
-def test_a_name_that_another_thread_is_being_told_is_refused_when_that_is_over() -> None:
+def test_estale_waits_for_another_threads_racing_lookup() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         del kernel
         clock.autojump_threshold = 0
-        for name, pid, asker, waited in ((b"a", 5, 5, 0.0), (b"b", 7, 6, RACE_S)):
-            give(entries, name, raced=asker)
+        for name, pid, thread, waited in ((b"a", 5, 5, 0.0), (b"b", 7, 6, RACE_S)):
+            give(entries, name, raced=thread)
             began = trio.current_time()
             with pytest.raises(FsError):
                 await entries.ask_anew([(7, name)], pid)

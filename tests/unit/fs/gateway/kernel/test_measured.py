@@ -1,4 +1,4 @@
-"""A mount that is watched counts every answer once, by how it was given."""
+"""Tests that a mount's meter counts each immediate or deferred FUSE reply once."""
 
 import errno
 
@@ -12,9 +12,9 @@ from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 
 
 def request(opcode, size=0):
-    made = Request(opcode, 1, 1, 0, 0, 0)
-    made.fields = (0, 0, size)
-    return made
+    message = Request(opcode, 1, 1, 0, 0, 0)
+    message.fields = (0, 0, size)
+    return message
 
 
 async def later(answer):
@@ -25,14 +25,14 @@ async def later(answer):
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_answers_bytes_and_errors_are_counted(waits):
+def test_replies_bytes_and_errors_are_counted(waits):
     answers = {
         Opcode.READ: b"12345", Opcode.WRITE: b"ok", Opcode.LOOKUP: FsError(errno.ENOENT),
         Opcode.FSYNC: Unavailable("away"), Opcode.OPEN: FsError(errno.ESTALE),
     }  # fmt: skip
 
-    def handle(asked):
-        answer = answers[asked.opcode]
+    def handle(message):
+        answer = answers[message.opcode]
         if waits:
             return later(answer)
         if isinstance(answer, Exception):
@@ -57,8 +57,8 @@ def test_answers_bytes_and_errors_are_counted(waits):
 
     trio.run(main)
     assert table[Opcode.FORGET] is forget
-    assert {name: sum(took.counts) for name, took in meter.operations.items()} == dict.fromkeys(
-        ("read", "write", "lookup", "fsync", "open"), 1
-    )
+    assert {
+        name: sum(latency.counts) for name, latency in meter.operations.items()
+    } == dict.fromkeys(("read", "write", "lookup", "fsync", "open"), 1)
     assert (meter.read_bytes, meter.written_bytes) == (5, 3)
     assert meter.errors == {"ENOENT": 1, "ETIMEDOUT": 1}

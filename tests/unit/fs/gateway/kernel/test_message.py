@@ -1,4 +1,4 @@
-"""The codec: golden bytes, sizes of linux/fuse.h, and whatever may arrive."""
+"""Tests of the FUSE codec: golden bytes, linux/fuse.h sizes and malformed input."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def decoded(opcode: int, body: bytes, *, extensions: int = 0) -> message.Request
     return message.decode(view, len(view))
 
 
-def test_structures_are_as_long_as_the_kernels() -> None:
+def test_structure_sizes_match_the_kernel() -> None:
     assert message.HEADER.size == 40
     assert message.OUT.size == 16
     assert message.ENTRY_SIZE == 128
@@ -83,7 +83,7 @@ def test_requests() -> None:
     assert bytes(extended.data) == b""
 
 
-def test_answers() -> None:
+def test_replies() -> None:
     assert message.answer(77, b"ab") == bytes.fromhex("12000000 00000000 4d00000000000000") + b"ab"
     assert message.refusal(77, 2) == bytes.fromhex("10000000 feffffff 4d00000000000000")
     assert (
@@ -132,23 +132,23 @@ def test_notifications() -> None:
         (Opcode.SYMLINK, b"name\0"),
     ],
 )
-def test_refuses_what_is_cut(opcode: int, body: bytes) -> None:
+def test_truncated_requests_are_refused(opcode: int, body: bytes) -> None:
     with pytest.raises(Malformed) as raised:
         decoded(opcode, body)
     assert raised.value.detail["unique"] == 77
 
 
-def test_whatever_arrives_is_a_request_or_malformed() -> None:
-    chance = random.Random(20261124)
+def test_arbitrary_input_decodes_or_raises_malformed() -> None:
+    rng = random.Random(20261124)
     codes = [*map(int, Opcode), 0, 7, 19, 54, 4096, 1 << 31]
     for _ in range(20_000):
-        body = chance.randbytes(chance.choice((0, 1, 7, 8, 16, 40, 88, 200)))
-        raw = bytearray(request(chance.choice(codes), body))
-        for _ in range(chance.choice((0, 0, 1, 3))):
-            raw[chance.randrange(len(raw))] = chance.randrange(256)
-        count = chance.choice((len(raw), len(raw), chance.randrange(len(raw) + 1)))
+        body = rng.randbytes(rng.choice((0, 1, 7, 8, 16, 40, 88, 200)))
+        raw = bytearray(request(rng.choice(codes), body))
+        for _ in range(rng.choice((0, 0, 1, 3))):
+            raw[rng.randrange(len(raw))] = rng.randrange(256)
+        count = rng.choice((len(raw), len(raw), rng.randrange(len(raw) + 1)))
         try:
-            found = message.decode(memoryview(raw), count)
+            parsed = message.decode(memoryview(raw), count)
         except Malformed:
             continue
-        assert len(found.data) <= count
+        assert len(parsed.data) <= count

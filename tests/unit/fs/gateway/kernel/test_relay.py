@@ -1,7 +1,7 @@
-"""A mount changes its daemon while programs wait, on every kernel's protocol.
+"""Tests of mount handover with blocked lock requests, on every FUSE protocol version.
 
-A socket that keeps message boundaries plays /dev/fuse: what was read is not sent again, unless the
-kernel can and is asked to.
+A SOCK_SEQPACKET socket stands in for /dev/fuse. A request that was read is not sent again, unless
+the kernel supports RESEND and receives it.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ SINCE = {
     32: range(28), 33: (28, 29), 36: (30, 32, 33), 38: (34, 35), 39: (36,), 40: (37, 38, 39),
     41: (40,), 42: (41,), 43: (42,),
 }  # fmt: skip
-"""Bits of INIT by the protocol's minor version, as linux/fuse.h tells its history."""
+"""The INIT flag bits that each FUSE minor version introduced, from linux/fuse.h."""
 PROTOCOLS = (32, 34, 36, 37, 38, 39, 40, 41, 45)
-"""Of Linux 5.10 to 6.18."""
+"""The FUSE minor versions of Linux 5.10 to 6.18."""
 LOCK = Struct("=QQQQIIII")
 EXCLUSIVE, UNLOCK = 1, 2
 HOLDER, WAITER = 7, 8
@@ -58,7 +58,7 @@ def offered(minor: int) -> int:
 
 
 class Daemon:
-    """One that serves the connection until told to pause."""
+    """A mount daemon that serves a FUSE connection until it is paused."""
 
     def __init__(self, files: Files, device: int) -> None:
         self.files = files
@@ -75,14 +75,14 @@ class Daemon:
             self._paused.set()
             await trio.sleep_forever()
 
-    async def leave(self, taker: Hello) -> State:
+    async def leave(self, successor: Hello) -> State:
         self.session.pause()
         await self._paused.wait()
-        return await self.leaving.prepare(taker)
+        return await self.leaving.prepare(successor)
 
 
 @contextlib.asynccontextmanager
-async def one_waits(minor: int) -> AsyncIterator[tuple[World, Kernel, Daemon, int, bytes, int]]:
+async def blocked_lock(minor: int) -> AsyncIterator[tuple[World, Kernel, Daemon, int, bytes, int]]:
     """Yield a connection on which one program has a lock, and another waits for it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.setblocking(False)
@@ -92,23 +92,25 @@ async def one_waits(minor: int) -> AsyncIterator[tuple[World, Kernel, Daemon, in
             daemon = Daemon(await world.client("a"), ours.fileno())
             world.nursery.start_soon(daemon.serve)
             await kernel.ask(Opcode.INIT, init(minor, offered(minor)))
-            made = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
-            ino = ENTRY.unpack_from(made)[0]
-            fh = OPEN.unpack_from(made, 128)[0]
+            created = await kernel.ask(
+                Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0"
+            )
+            ino = ENTRY.unpack_from(created)[0]
+            fh = OPEN.unpack_from(created, 128)[0]
             held = LOCK.pack(fh, HOLDER, 0, 9, EXCLUSIVE, 40, 0, 0)
             await kernel.ask(Opcode.SETLK, held, node=ino)
             wanted = LOCK.pack(fh, WAITER, 0, 9, EXCLUSIVE, 41, 0, 0)
             waits = kernel.send(Opcode.SETLKW, wanted, node=ino)
-            await kernel.ask(Opcode.GETATTR, bytes(16))  # that was read after the other
+            await kernel.ask(Opcode.GETATTR, bytes(16))  # proves that SETLKW was read
             free = LOCK.pack(fh, HOLDER, 0, 9, UNLOCK, 40, 0, 0)
             yield world, kernel, daemon, ino, free, waits
             world.nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize("minor", PROTOCOLS)
-def test_who_waits_for_a_lock_gets_it_from_the_next_daemon(minor: int) -> None:
+def test_a_lock_waiter_gets_the_lock_from_the_successor_daemon(minor: int) -> None:
     async def scenario() -> None:
-        async with one_waits(minor) as (world, kernel, first, ino, free, waits):
+        async with blocked_lock(minor) as (world, kernel, first, ino, free, waits):
             daemon = first
             for _ in range(2):
                 state = await daemon.leave(NEW)
@@ -127,11 +129,11 @@ def test_who_waits_for_a_lock_gets_it_from_the_next_daemon(minor: int) -> None:
 
 
 @pytest.mark.parametrize("minor", PROTOCOLS)
-def test_who_waits_for_a_lock_gets_it_when_nobody_takes_the_mount(minor: int) -> None:
-    """A taker that knows nothing of such requests is refused where the kernel sends them once."""
+def test_a_lock_waiter_gets_the_lock_after_a_failed_handover(minor: int) -> None:
+    """An older successor is refused if the kernel cannot resend blocked lock requests."""
 
     async def scenario() -> None:
-        async with one_waits(minor) as (world, kernel, daemon, ino, free, waits):
+        async with blocked_lock(minor) as (world, kernel, daemon, ino, free, waits):
             if offered(minor) & Init.ALLOW_IDMAP:
                 with pytest.raises(Refused, match="id mappings"):
                     await daemon.leave(OLD)
@@ -148,29 +150,29 @@ def test_who_waits_for_a_lock_gets_it_when_nobody_takes_the_mount(minor: int) ->
     trio.run(scenario)
 
 
-def test_a_taker_of_another_format_is_refused_by_name_and_the_mount_stays(tmp_path: Path) -> None:
-    """Asked by later software, and asking a later daemon."""
+def test_a_handover_format_mismatch_is_reported_and_the_mount_stays(tmp_path: Path) -> None:
+    """Covers both a newer successor and a newer running daemon."""
     paused: list[None] = []
 
     async def scenario() -> None:
         async with trio.open_nursery() as nursery:
-            door = Door(tmp_path, lambda _leave: None)
-            await nursery.start(door.run, lambda: paused.append(None))
-            with trio.socket.socket(socket.AF_UNIX) as taker:
+            listener = Door(tmp_path, lambda _leave: None)
+            await nursery.start(listener.run, lambda: paused.append(None))
+            with trio.socket.socket(socket.AF_UNIX) as successor:
                 with reachable(tmp_path, SOCKET) as short:
-                    await taker.connect(short)
-                await _send(taker, [2, True, "more"])
-                reply, _ = await _receive(taker, Reply)
-            assert "hands over in format 1, and the software that asks in format 2" in reply.refused
+                    await successor.connect(short)
+                await _send(successor, [2, True, "more"])
+                reply, _ = await _receive(successor, Reply)
+            assert "uses handover format 1, but the new daemon uses format 2" in reply.refused
             nursery.cancel_scope.cancel()
         async with listen(tmp_path, SOCKET, 1) as listening, trio.open_nursery() as nursery:
 
             async def later() -> None:
-                taker, _ = await listening.accept()
-                with taker:
-                    await _send(taker, [["a state of another form"], ""])
-                    assert await taker.recv(99)  # the hello
-                    assert await taker.recv(99) == b""  # and no word that it is taken
+                successor, _ = await listening.accept()
+                with successor:
+                    await _send(successor, [["a state of another form"], ""])
+                    assert await successor.recv(99)  # the hello
+                    assert await successor.recv(99) == b""  # and no confirmation
 
             nursery.start_soon(later)
             with pytest.raises(Newer, match=r"the state of a mount holds .*install the release"):

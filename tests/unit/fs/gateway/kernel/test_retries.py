@@ -1,4 +1,4 @@
-"""Whom the kernel lets come again after ESTALE."""
+"""Tests of detecting which callers the kernel retries after ESTALE."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 from cfs.fs.gateway.fuse.kernel.retries import tries_again
 
 
-def test_programs_come_again_and_threads_of_the_kernel_do_not() -> None:
+def test_programs_retry_and_kernel_threads_do_not() -> None:
     ours, theirs = os.pipe()
     reading = threading.Thread(target=os.read, args=(ours, 1))
     reading.start()

@@ -1,4 +1,4 @@
-"""The read loop against real `Files`; a socket that keeps message boundaries plays /dev/fuse."""
+"""Tests of the FUSE read loop on a real `Files`, with a socket in place of /dev/fuse."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OPEN = Struct("=QII")
 
 
 class Kernel:
-    """The other end."""
+    """The kernel's end of a fake FUSE connection."""
 
     def __init__(self, end: socket.socket) -> None:
         end.setblocking(False)
@@ -55,9 +55,9 @@ class Kernel:
             while unique not in self.answers:
                 await trio.lowlevel.wait_readable(self._end)
                 data = self._end.recv(1 << 21)
-                size, error, found = message.OUT.unpack_from(data)
+                size, error, replied_to = message.OUT.unpack_from(data)
                 assert size == len(data)
-                self.answers[found] = (-error, data[message.OUT.size :])
+                self.answers[replied_to] = (-error, data[message.OUT.size :])
         return self.answers.pop(unique)
 
     async def ask(self, opcode: int, body: bytes = b"", *, node: int = 1) -> bytes:
@@ -125,12 +125,12 @@ def test_init() -> None:
         negotiate((7, 30, 0, 0), body[:0], WANTED)
 
 
-def test_a_file_from_making_to_forgetting() -> None:
+def test_a_file_from_create_to_forget() -> None:
     async def scenario(world: World, kernel: Kernel, operations: Any) -> None:
         await kernel.ask(Opcode.INIT, init())
-        made = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
-        ino = ENTRY.unpack_from(made)[0]
-        fh = OPEN.unpack_from(made, message.ENTRY_SIZE)[0]
+        created = await kernel.ask(Opcode.CREATE, Struct("=IIII").pack(2, 0o100644, 0, 0) + b"f\0")
+        ino = ENTRY.unpack_from(created)[0]
+        fh = OPEN.unpack_from(created, message.ENTRY_SIZE)[0]
         span = Struct("=QQIIQII")
         for number in range(4):
             body = span.pack(fh, number * 5, 5, 0, 0, 2, 0) + b"%05d" % number
@@ -143,23 +143,23 @@ def test_a_file_from_making_to_forgetting() -> None:
         handle = Struct("=QIIQ").pack(fh, 0, 0, 0)
         await kernel.ask(Opcode.FLUSH, handle, node=ino)
         await kernel.ask(Opcode.RELEASE, handle, node=ino)
-        found = await kernel.ask(Opcode.LOOKUP, b"f\0")
-        assert ENTRY.unpack_from(found)[0] == ino
+        entry = await kernel.ask(Opcode.LOOKUP, b"f\0")
+        assert ENTRY.unpack_from(entry)[0] == ino
         assert world.calls("meta.mutate", "a") == mutations
         kernel.send(Opcode.BATCH_FORGET, Struct("=II").pack(1, 0) + Struct("=QQ").pack(ino, 2))
-        absent = await kernel.ask(Opcode.LOOKUP, b"g\0")  # under a lease: for some time
+        absent = await kernel.ask(Opcode.LOOKUP, b"g\0")  # a negative entry, cached under the lease
         assert ENTRY.unpack_from(absent)[:3] == (0, 0, 1)
         assert not operations.replies.inodes.known(ino)
 
     run(scenario)
 
 
-def test_an_inode_that_went_after_its_name_was_looked_up_is_stale() -> None:
+def test_an_inode_removed_after_its_lookup_is_stale() -> None:
     async def scenario(_world: World, kernel: Kernel, _operations: Any) -> None:
         await kernel.ask(Opcode.INIT, init())
         for opcode, error in ((Opcode.OPEN, errno.ESTALE), (Opcode.GETATTR, errno.ENOENT)):
-            asked = kernel.send(opcode, bytes(16), node=4711)
-            assert (await kernel.answer(asked))[0] == error
+            unique = kernel.send(opcode, bytes(16), node=4711)
+            assert (await kernel.answer(unique))[0] == error
 
     run(scenario)
 
@@ -171,7 +171,7 @@ def test_listing_in_small_pages() -> None:
             await operations.replies.files.mknod(1, name, 0o644)
         for opcode in (Opcode.READDIR, Opcode.READDIRPLUS):
             fh = OPEN.unpack(await kernel.ask(Opcode.OPENDIR, bytes(8)))[0]
-            found: list[bytes] = []
+            listed: list[bytes] = []
             cookie = 0
             while page := await kernel.ask(
                 opcode, Struct("=QQIIQII").pack(fh, cookie, 1000, 0, 0, 0, 0)
@@ -181,30 +181,30 @@ def test_listing_in_small_pages() -> None:
                 while at < len(page):
                     at += message.ENTRY_SIZE if opcode == Opcode.READDIRPLUS else 0
                     _, cookie, length, _ = Struct("=QQII").unpack_from(page, at)
-                    found.append(page[at + 24 : at + 24 + length])
+                    listed.append(page[at + 24 : at + 24 + length])
                     at += (24 + length + 7) & ~7
-            assert len(found) == len(set(found))
-            assert set(found) == names | {b".", b".."}
+            assert len(listed) == len(set(listed))
+            assert set(listed) == names | {b".", b".."}
             await kernel.ask(Opcode.RELEASEDIR, Struct("=QIIQ").pack(fh, 0, 0, 0))
 
     run(scenario)
 
 
 @pytest.mark.slow
-def test_whatever_is_sent_the_next_request_is_answered() -> None:
+def test_the_session_survives_arbitrary_requests() -> None:
     async def scenario(_world: World, kernel: Kernel, _operations: Any) -> None:
-        chance = random.Random(20261124)
+        rng = random.Random(20261124)
         # one shard only: no inode of another one may be named
-        apart = {Opcode.INIT, Opcode.LINK, Opcode.RENAME, Opcode.RENAME2}
-        harmless = [code for code in map(int, Opcode) if code not in apart]
+        excluded = {Opcode.INIT, Opcode.LINK, Opcode.RENAME, Opcode.RENAME2}
+        harmless = [code for code in map(int, Opcode) if code not in excluded]
         for _ in range(2_000):
-            opcode = chance.choice([*harmless, 0, 7, 4096])
-            body = chance.randbytes(chance.choice((0, 1, 8, 16, 40, 88, 130)))
-            node = chance.choice((1, 1, 0, 2))
-            kernel.send(opcode, body + chance.choice((b"", b"\0", b"\0\0")), node=node)
-            if chance.random() < 0.2:
-                kernel.send_raw(chance.randbytes(chance.randrange(1, 60)))
-            if chance.random() < 0.1:
+            opcode = rng.choice([*harmless, 0, 7, 4096])
+            body = rng.randbytes(rng.choice((0, 1, 8, 16, 40, 88, 130)))
+            node = rng.choice((1, 1, 0, 2))
+            kernel.send(opcode, body + rng.choice((b"", b"\0", b"\0\0")), node=node)
+            if rng.random() < 0.2:
+                kernel.send_raw(rng.randbytes(rng.randrange(1, 60)))
+            if rng.random() < 0.1:
                 await trio.lowlevel.checkpoint()
                 await kernel.ask(Opcode.STATFS)
         assert (await kernel.answer(kernel.send(4242)))[0] == errno.ENOSYS
@@ -214,7 +214,7 @@ def test_whatever_is_sent_the_next_request_is_answered() -> None:
 
 
 @pytest.mark.slow
-def test_a_request_is_given_up_when_its_caller_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_is_cancelled_when_its_caller_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "INTERRUPT_S", 0.05)
     caller = subprocess.Popen(["sleep", "60"])
 
@@ -230,7 +230,7 @@ def test_a_request_is_given_up_when_its_caller_is_killed(monkeypatch: pytest.Mon
             kernel.send(Opcode.INTERRUPT, Struct("=Q").pack(unique))
         with trio.move_on_after(0.3):
             await kernel.answer(waiting[1])
-        assert not kernel.answers, "a signal alone ends nothing"
+        assert not kernel.answers, "a non-fatal signal must not cancel a request"
         caller.kill()
         caller.wait()
         assert await kernel.answer(waiting[1]) == (errno.EINTR, b"")

@@ -1,4 +1,4 @@
-"""One gateway for all tests here; each takes a bucket of its own."""
+"""Fixtures for the S3 tests: one shared gateway, and a new bucket for each test."""
 
 import pytest
 
@@ -8,8 +8,8 @@ from tests.unit.fs.gateway.s3.users import serve_users
 
 @pytest.fixture(scope="session")
 def served(request):
-    with serve(getattr(request, "param", 1)) as found:
-        yield found
+    with serve(getattr(request, "param", 1)) as running:
+        yield running
 
 
 @pytest.fixture(scope="session")
@@ -19,8 +19,8 @@ def s3(served):
 
 @pytest.fixture(scope="session")
 def users():
-    with serve_users() as found:
-        yield found
+    with serve_users() as running:
+        yield running
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""What programs of several users do on a mount, beside the gateway of `served`."""
+"""Simulates several users' file operations on a mount, next to the test S3 gateway."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ class Mount:
 
     def names(self, path: str = "") -> list[str]:
         files, handle = self._served.files, self.call("opendir", self.stat(path).ino)
-        found, cookie = [], 0
+        names, cookie = [], 0
         while page := self._served.do(files.readdir, handle, cookie, 1):
-            found.append(os.fsdecode(page[0].name))
+            names.append(os.fsdecode(page[0].name))
             cookie = page[0].cookie
         self._served.do(files.releasedir, handle)
-        return sorted(found)
+        return sorted(names)
 
     def mkdir(self, path: str, mode: int = 0o755) -> None:
         self.call("mkdir", *self.place(path), mode, uid=self._user.uid, gid=self._user.gid)
@@ -77,7 +77,7 @@ class Mount:
         self.call("rename", *self.place(old), *self.place(new))
 
     def remove(self, path: str) -> None:
-        """Do what `rm -r` does."""
+        """Remove a path recursively, like `rm -r`."""
         if not stat.S_ISDIR(self.stat(path).mode):
             self.call("unlink", *self.place(path))
             return

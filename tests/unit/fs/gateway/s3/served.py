@@ -1,4 +1,4 @@
-"""A gateway over the metadata service in memory, at a real address, for real clients."""
+"""An S3 gateway on a loopback port, backed by an in-memory cluster, for real clients."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ GUEST = Key(
 )  # fmt: skip
 BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
 NUMBERS = itertools.count(1)
-"""For the names of buckets; not in `conftest`, which is imported under two names."""
+"""Counter for unique bucket names; not in `conftest`, which is imported under two names."""
 BOTH_LAYOUTS = pytest.mark.parametrize(
     "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
 )
@@ -45,7 +45,7 @@ BOTH_LAYOUTS = pytest.mark.parametrize(
 
 
 class Served:
-    """The gateway, and a second client of the same files, as a mount has it."""
+    """A running test gateway, plus a second file system client that stands in for a mount."""
 
     def __init__(self, level: int, table: Access | None = None) -> None:
         self.level = level
@@ -71,11 +71,11 @@ class Served:
         )  # fmt: skip
 
     def do(self, function, *arguments):
-        """Call an async function where the gateway runs."""
+        """Call an async function in the gateway's event loop."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
     def raise_level(self, level: int) -> None:
-        """Let the cluster and all its clients be at a higher level."""
+        """Raise the feature level of the cluster and all its clients."""
         self.level, self.world.map = level, replace(self.world.map, level=level)
         for files in self.world.clients.values():
             files.client.router._view.map = self.world.map
@@ -119,7 +119,7 @@ def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
 
 
 def ask(url, method="GET", body=None, headers=None):
-    """Give status and body of an unsigned request."""
+    """Send a plain HTTP request; return the status, body and headers."""
     headers = {"Content-Type": ""} | (headers or {})
     request = urllib.request.Request(url, data=body, method=method, headers=headers)
     try:

@@ -21,17 +21,17 @@ def grants_of(answer: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def store(users: Users, how: str, bucket: str, key: str, **options: Any) -> None:
-    """Store an object as Ann in one of the ways that S3 has."""
-    s3, here = users.ann, {"Bucket": bucket, "Key": key}
+    """Store an object as Ann by small PUT, large PUT, copy or multipart upload."""
+    s3, target = users.ann, {"Bucket": bucket, "Key": key}
     if how == "copy":
         s3.put_object(Bucket=bucket, Key="source", Body=b"data", ACL="public-read")
-        s3.copy_object(**here, CopySource=f"{bucket}/source", **options)
+        s3.copy_object(**target, CopySource=f"{bucket}/source", **options)
     elif how == "parts":
-        here["UploadId"] = s3.create_multipart_upload(**here, **options)["UploadId"]
-        part = {"PartNumber": 1, "ETag": s3.upload_part(**here, PartNumber=1, Body=b"x")["ETag"]}
-        s3.complete_multipart_upload(**here, MultipartUpload={"Parts": [part]})
+        target["UploadId"] = s3.create_multipart_upload(**target, **options)["UploadId"]
+        part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"x")["ETag"]}
+        s3.complete_multipart_upload(**target, MultipartUpload={"Parts": [part]})
     else:
-        s3.put_object(**here, Body=bytes((1 << 20) + 1 if how == "long" else 4), **options)
+        s3.put_object(**target, Body=bytes((1 << 20) + 1 if how == "long" else 4), **options)
 
 
 def test_a_new_bucket_is_private(users: Users) -> None:
@@ -70,18 +70,18 @@ def test_s3_and_mounts_agree_on_an_acl(users: Users, how, options, readers) -> N
     bucket = users.bucket(ACL="public-read")
     store(users, how, bucket, "d/k", **options)
     names = ("ann", "bob", "carl", "anonymous")
-    found = {name for name in names if may(getattr(users, name).get_object, bucket, "d/k")}
-    assert found == readers | {"ann"}
+    allowed = {name for name in names if may(getattr(users, name).get_object, bucket, "d/k")}
+    assert allowed == readers | {"ann"}
     mounted = {key.user for key in (ANN, BOB, CARL) if users.mount_reads(key, f"{bucket}/d/k")}
-    assert mounted == found - {"anonymous"}
+    assert mounted == allowed - {"anonymous"}
 
 
 def test_a_grant_on_one_object_opens_nothing_else(users: Users) -> None:
     bucket = users.bucket("d/shared", "d/other")
     users.change(f"{bucket}/d/other", mode=0o644)
     users.ann.put_object_acl(Bucket=bucket, Key="d/shared", ACL="public-read")
-    found = users.ann.get_object_acl(Bucket=bucket, Key="d/shared")
-    assert grants_of(found) == [(ALL_USERS, "READ"), ("1001", "FULL_CONTROL")]
+    acl = users.ann.get_object_acl(Bucket=bucket, Key="d/shared")
+    assert grants_of(acl) == [(ALL_USERS, "READ"), ("1001", "FULL_CONTROL")]
     for s3 in (users.bob, users.anonymous):
         assert s3.get_object(Bucket=bucket, Key="d/shared")["Body"].read() == b"data"
         assert not any(may(s3.get_object, bucket, key) for key in ("d/other", "d/missing"))
@@ -205,7 +205,7 @@ def test_each_switch_of_the_public_access_block(users: Users, switch: str) -> No
     ("options", "code"),
     [
         ({"ACL": "public-ready"}, "InvalidArgument"),
-        ({"GrantRead": "id=nobody-here"}, "InvalidArgument"),
+        ({"GrantRead": "id=no-such-user"}, "InvalidArgument"),
         ({"GrantRead": f"id={1 << 32}"}, "InvalidArgument"),
         ({"GrantRead": "bob"}, "InvalidArgument"),
         ({"GrantRead": "uri=http://acs.amazonaws.com/groups/s3/LogDelivery"}, "InvalidArgument"),

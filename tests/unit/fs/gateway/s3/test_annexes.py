@@ -47,12 +47,12 @@ def fill(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
 
 def contents(s3, bucket: str) -> dict[tuple[str, str], tuple[bytes, str]]:
     """Return bytes and ETag by key and version."""
-    found = {}
+    by_version = {}
     for key, version, _, is_marker in versions_of(s3, bucket):
         if not is_marker:
             got = s3.get_object(Bucket=bucket, Key=key, VersionId=version)
-            found[key, version] = got["Body"].read(), got["ETag"]
-    return found
+            by_version[key, version] = got["Body"].read(), got["ETag"]
+    return by_version
 
 
 def test_a_mount_sees_only_the_files(s3, served, bucket) -> None:
@@ -78,7 +78,7 @@ def test_hidden_state_moves_and_disappears_with_its_directory(s3, served, bucket
     before = fill(ann, bucket)
     assert len(before) == 2 * len(KEYS)
     mount.rename("d", "e")
-    assert contents(s3, bucket) == {("e" + k[1:], v): one for (k, v), one in before.items()}
+    assert contents(s3, bucket) == {("e" + k[1:], v): item for (k, v), item in before.items()}
     mount.remove("e")
     assert (versions_of(s3, bucket), mount.stat().size) == ([], 0)
 
@@ -100,16 +100,16 @@ def test_rmdir_spares_what_the_user_may_not_remove(s3, served, bucket) -> None:
 
 
 def test_a_locked_version_becomes_noncurrent_and_keeps_its_directory(s3, served, bucket) -> None:
-    here, mount = {"Bucket": bucket, "Key": "d/f"}, Mount(served, bucket)
+    target, mount = {"Bucket": bucket, "Key": "d/f"}, Mount(served, bucket)
     keep(s3, bucket)
-    s3.put_object(**here, Body=b"unlocked")
-    locked = {**here, "VersionId": s3.put_object(**here, Body=b"locked")["VersionId"]}
+    s3.put_object(**target, Body=b"unlocked")
+    locked = {**target, "VersionId": s3.put_object(**target, Body=b"locked")["VersionId"]}
     hold = partial(served.files.retention.set, mount.stat("d/f").ino)
     served.do(partial(hold, legal_hold=True))
-    s3.delete_object(**here, VersionId=s3.put_object(**here, Body=b"newer")["VersionId"])
+    s3.delete_object(**target, VersionId=s3.put_object(**target, Body=b"newer")["VersionId"])
     assert code_of(s3.delete_object, **locked) == "AccessDenied"
     assert mount.read("d/f") == b"locked", "it has two names now, and loses neither"
-    s3.delete_object(**here)
+    s3.delete_object(**target)
     with pytest.raises(FsError):
         mount.remove("d")
     assert (len(contents(s3, bucket)), prefixes_of(s3, bucket)) == (2, [])
@@ -127,7 +127,7 @@ def test_an_immutable_directory_takes_no_hidden_key(s3, served, bucket) -> None:
 
 
 @pytest.mark.parametrize("keys", [("out", "out/a/part"), ("out/a/part", "out")])
-def test_a_key_becomes_a_file_when_nothing_is_in_its_way(s3, served, bucket, keys) -> None:
+def test_a_hidden_key_becomes_a_file_when_its_blocker_is_deleted(s3, served, bucket, keys) -> None:
     mount = Mount(served, bucket)
     mount.chmod("", 0o777)
     s3.put_object(Bucket=bucket, Key=keys[0])
@@ -163,13 +163,13 @@ def test_a_page_of_versions_reads_only_those_that_it_shows(s3, bucket, monkeypat
     ids = [s3.put_object(Bucket=bucket, Key=key)["VersionId"] for key in "a" * 9 + "b" * 3]
     read, describe = [], versions.describe
     monkeypatch.setattr(
-        versions, "describe", lambda *asked: read.extend(asked[1]) or describe(*asked)
+        versions, "describe", lambda *arguments: read.extend(arguments[1]) or describe(*arguments)
     )
     first = s3.list_object_versions(Bucket=bucket, MaxKeys=2)
     second = s3.list_object_versions(
         Bucket=bucket, MaxKeys=2, KeyMarker="a", VersionIdMarker=first["NextVersionIdMarker"]
     )
-    assert [one["VersionId"] for one in first["Versions"] + second["Versions"]] == ids[8:4:-1]
+    assert [item["VersionId"] for item in first["Versions"] + second["Versions"]] == ids[8:4:-1]
     assert len(read) == 6
 
 
@@ -206,7 +206,7 @@ def test_hidden_files_with_data_go_to_the_trash_of_their_directory(s3, served, b
     try:
         mount.remove("d")
         served.do(served.files.sync)
-        assert {(one.parent, one.name) for one in trash.listing(state, b"", 9)} == {
+        assert {(item.parent, item.name) for item in trash.listing(state, b"", 9)} == {
             (top, b"d"), (directory, b".s3-=%2Fx"), (directory, b".s3-" + old.encode()),
         }  # fmt: skip
     finally:

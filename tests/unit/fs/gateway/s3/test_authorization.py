@@ -1,4 +1,4 @@
-"""What policies and `--public` lend, what they do not, and which policies are refused."""
+"""Tests of the access that bucket policies and `--public` grant, and of policy validation."""
 
 import json
 from functools import partial
@@ -83,7 +83,7 @@ def test_a_public_bucket_respects_permissions_set_on_a_mount(users: Users, name:
     pages = users.anonymous.get_paginator("list_objects_v2").paginate(
         Bucket=bucket, PaginationConfig={"PageSize": 1}
     )
-    assert [[one["Key"] for one in page["Contents"]] for page in pages] == [
+    assert [[entry["Key"] for entry in page["Contents"]] for page in pages] == [
         ["a"],
         ["chmod"],
         ["d/k"],
@@ -167,13 +167,13 @@ def test_the_expected_owner_is_checked_for_target_and_source(users: Users) -> No
 
 
 def test_a_key_follows_its_users_groups() -> None:
-    known = {ANN.user: (7,)}
+    memberships = {ANN.user: (7,)}
 
     async def table() -> Access:
         return Access(keys=(ANN, BOB))
 
     async def groups(key):
-        return known.get(key.user)
+        return memberships.get(key.user)
 
     async def main() -> None:
         access = AccessTable(table, groups)
@@ -181,7 +181,7 @@ def test_a_key_follows_its_users_groups() -> None:
             await nursery.start(access.run)
             assert (await access.current(ANN)).groups == (7,)
             assert await access.current(BOB) is BOB
-            known[ANN.user] = ()
+            memberships[ANN.user] = ()
             await trio.sleep(REFRESH_S + 1)
             assert (await access.current(ANN)).groups == ()
             nursery.cancel_scope.cancel()

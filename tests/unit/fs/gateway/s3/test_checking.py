@@ -1,4 +1,4 @@
-"""Bytes run ahead of their digests, but not far, and no body ends unchecked."""
+"""Tests that the hashing backlog of uploads is bounded and that every body is verified."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checking, "BEHIND_BYTES_MAX", BEHIND)
 
 
-class Held:
-    """Threads that get no processor until `free` is set; as real ones they cannot be cancelled."""
+class BlockedThreads:
+    """A fake thread pool that blocks, uncancellably, until `free` is set."""
 
     def __init__(self) -> None:
         self.free = trio.Event()
@@ -42,12 +42,12 @@ class Held:
         return function(*arguments)
 
 
-def payload_of(body: bytes, meant: bytes = BODY) -> Payload:
-    found = head.parse(bytearray(b"PUT / HTTP/1.0\r\ncontent-length: %d\r\n\r\n" % len(body)))
-    headers = {"content-md5": base64.b64encode(hashlib.md5(meant).digest()).decode()}
+def payload_of(body: bytes, declared: bytes = BODY) -> Payload:
+    parsed = head.parse(bytearray(b"PUT / HTTP/1.0\r\ncontent-length: %d\r\n\r\n" % len(body)))
+    headers = {"content-md5": base64.b64encode(hashlib.md5(declared).digest()).decode()}
     request = Request(
         id="1", method="PUT", path="/", query="", headers=headers, peer="127.0.0.1",
-        body=StreamBody(found, None, bytearray(body)), secure=False,
+        body=StreamBody(parsed, None, bytearray(body)), secure=False,
     )  # fmt: skip
     return Payload(request, None)
 
@@ -59,8 +59,8 @@ async def receive(checks: Checks, payload: Payload) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5])
-def test_bodies_share_how_far_they_may_be_ahead(count: int) -> None:
-    threads = Held()
+def test_bodies_share_the_hashing_backlog_limit(count: int) -> None:
+    threads = BlockedThreads()
     checks, payloads = Checks(threads), [payload_of(BODY) for _ in range(count)]
 
     async def main() -> int:
@@ -76,15 +76,15 @@ def test_bodies_share_how_far_they_may_be_ahead(count: int) -> None:
     assert checks.behind_bytes == 0
 
 
-def test_a_wrong_last_byte_is_found() -> None:
-    threads = Held()
+def test_a_wrong_last_byte_is_detected() -> None:
+    threads = BlockedThreads()
     threads.free.set()
-    with pytest.raises(S3Error, match="another MD5"):
+    with pytest.raises(S3Error, match="MD5 does not match"):
         trio.run(receive, Checks(threads), payload_of(BODY[:-1] + b"!"))
 
 
-def test_a_body_that_is_given_up_leaves_its_share_to_others() -> None:
-    threads = Held()
+def test_a_cancelled_body_releases_its_backlog() -> None:
+    threads = BlockedThreads()
     checks = Checks(threads)
 
     async def main() -> None:

@@ -1,7 +1,8 @@
-"""A gateway dies before each step of a request in turn: that costs this request and no more.
+"""Crashes the S3 gateway before each step of a request; only that request may fail.
 
-Until the client asks again there are the objects of before or of after, each whole. Asking again
-gives those of after. When they are removed no prefix is left, and the bucket can go.
+Until the client retries, the bucket holds the complete objects from either before or after the
+request. The retry produces those from after. Deleting them leaves no prefix, and the bucket can be
+deleted.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ LONG = bytes(SMALL_BYTES + 1)
 Request = Callable[[], object]
 
 
-class Story(NamedTuple):
+class Scenario(NamedTuple):
     """A request, and the bytes of the object before and after it; None: there is no object."""
 
     request: Request
@@ -40,90 +41,90 @@ class Story(NamedTuple):
     after: bytes | None
 
 
-def put(s3: Any, here: dict[str, str]) -> Story:
-    return Story(lambda: s3.put_object(**here, Body=b"new"), None, b"new")
+def put(s3: Any, target: dict[str, str]) -> Scenario:
+    return Scenario(lambda: s3.put_object(**target, Body=b"new"), None, b"new")
 
 
-def put_long(s3: Any, here: dict[str, str]) -> Story:
-    return Story(lambda: s3.put_object(**here, Body=LONG), None, LONG)
+def put_long(s3: Any, target: dict[str, str]) -> Scenario:
+    return Scenario(lambda: s3.put_object(**target, Body=LONG), None, LONG)
 
 
-def replace(s3: Any, here: dict[str, str]) -> Story:
-    s3.put_object(**here, Body=b"old")
-    return put(s3, here)._replace(before=b"old")
+def replace(s3: Any, target: dict[str, str]) -> Scenario:
+    s3.put_object(**target, Body=b"old")
+    return put(s3, target)._replace(before=b"old")
 
 
-def replace_long(s3: Any, here: dict[str, str]) -> Story:
-    s3.put_object(**here, Body=b"old")
-    return put_long(s3, here)._replace(before=b"old")
+def replace_long(s3: Any, target: dict[str, str]) -> Scenario:
+    s3.put_object(**target, Body=b"old")
+    return put_long(s3, target)._replace(before=b"old")
 
 
-def remove(s3: Any, here: dict[str, str]) -> Story:
-    s3.put_object(**here, Body=b"old")
-    return Story(lambda: s3.delete_object(**here), b"old", None)
+def remove(s3: Any, target: dict[str, str]) -> Scenario:
+    s3.put_object(**target, Body=b"old")
+    return Scenario(lambda: s3.delete_object(**target), b"old", None)
 
 
-def replace_kept(s3: Any, here: dict[str, str]) -> Story:
-    keep(s3, here["Bucket"])
-    return replace(s3, here)
+def replace_versioned(s3: Any, target: dict[str, str]) -> Scenario:
+    keep(s3, target["Bucket"])
+    return replace(s3, target)
 
 
-def remove_kept(s3: Any, here: dict[str, str]) -> Story:
-    keep(s3, here["Bucket"])
-    return remove(s3, here)
+def remove_versioned(s3: Any, target: dict[str, str]) -> Scenario:
+    keep(s3, target["Bucket"])
+    return remove(s3, target)
 
 
-def remove_newest(s3: Any, here: dict[str, str]) -> Story:
-    keep(s3, here["Bucket"])
-    newest = [s3.put_object(**here, Body=body)["VersionId"] for body in (b"1", b"2")][-1]
-    return Story(lambda: s3.delete_object(**here, VersionId=newest), b"2", b"1")
+def remove_newest(s3: Any, target: dict[str, str]) -> Scenario:
+    keep(s3, target["Bucket"])
+    newest = [s3.put_object(**target, Body=body)["VersionId"] for body in (b"1", b"2")][-1]
+    return Scenario(lambda: s3.delete_object(**target, VersionId=newest), b"2", b"1")
 
 
-def remove_marker(s3: Any, here: dict[str, str]) -> Story:
-    marker = remove_kept(s3, here).request()["VersionId"]
-    return Story(lambda: s3.delete_object(**here, VersionId=marker), None, b"old")
+def remove_marker(s3: Any, target: dict[str, str]) -> Scenario:
+    marker = remove_versioned(s3, target).request()["VersionId"]
+    return Scenario(lambda: s3.delete_object(**target, VersionId=marker), None, b"old")
 
 
-def complete(s3: Any, here: dict[str, str]) -> Story:
-    mine = {**here, "UploadId": s3.create_multipart_upload(**here)["UploadId"]}
-    etag = s3.upload_part(**mine, PartNumber=1, Body=b"new")["ETag"]
+def complete(s3: Any, target: dict[str, str]) -> Scenario:
+    upload_args = {**target, "UploadId": s3.create_multipart_upload(**target)["UploadId"]}
+    etag = s3.upload_part(**upload_args, PartNumber=1, Body=b"new")["ETag"]
     parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
 
     def request() -> None:
-        s3.complete_multipart_upload(**mine, MultipartUpload=parts)
-        assert code_of(s3.list_parts, **mine) == "NoSuchUpload"
+        s3.complete_multipart_upload(**upload_args, MultipartUpload=parts)
+        assert code_of(s3.list_parts, **upload_args) == "NoSuchUpload"
 
-    return Story(request, None, b"new")
-
-
-def upload(s3: Any, here: dict[str, str]) -> Story:
-    return Story(lambda: complete(s3, here).request(), None, b"new")
+    return Scenario(request, None, b"new")
 
 
-def abort(s3: Any, here: dict[str, str]) -> Story:
-    mine = {**here, "UploadId": s3.create_multipart_upload(**here)["UploadId"]}
-    s3.upload_part(**mine, PartNumber=1, Body=b"new")
+def upload(s3: Any, target: dict[str, str]) -> Scenario:
+    return Scenario(lambda: complete(s3, target).request(), None, b"new")
+
+
+def abort(s3: Any, target: dict[str, str]) -> Scenario:
+    upload_args = {**target, "UploadId": s3.create_multipart_upload(**target)["UploadId"]}
+    s3.upload_part(**upload_args, PartNumber=1, Body=b"new")
 
     def request() -> None:
         with suppress(s3.exceptions.NoSuchUpload):
-            s3.abort_multipart_upload(**mine)
+            s3.abort_multipart_upload(**upload_args)
 
-    return Story(request, None, None)
+    return Scenario(request, None, None)
 
 
-def copy(s3: Any, here: dict[str, str]) -> Story:
-    source = {"Bucket": f"{here['Bucket']}-source", "Key": "a"}
+def copy(s3: Any, target: dict[str, str]) -> Scenario:
+    source = {"Bucket": f"{target['Bucket']}-source", "Key": "a"}
     s3.create_bucket(Bucket=source["Bucket"])
     s3.put_object(**source, Body=b"new")
-    return Story(lambda: s3.copy_object(**here, CopySource=source), None, b"new")
+    return Scenario(lambda: s3.copy_object(**target, CopySource=source), None, b"new")
 
 
 @contextmanager
-def dying(served: Served, steps: int) -> Iterator[list[str]]:
-    """Let the gateway change nothing after so many steps; give the steps that it tried."""
+def crashing(served: Served, steps: int) -> Iterator[list[str]]:
+    """Fail all of the gateway's changes after `steps` steps; yield the attempted steps."""
     files, tried = served.gateway.expiry._files, []
 
-    def mortal(name: str) -> Any:
+    def failing_step(name: str) -> Any:
         plain = getattr(files, name)
 
         async def step(*arguments: Any, **more: Any) -> Any:
@@ -136,7 +137,7 @@ def dying(served: Served, steps: int) -> Iterator[list[str]]:
 
     with ExitStack() as patches, suppress(ClientError):
         for name in STEPS:
-            patches.enter_context(mortal(name))
+            patches.enter_context(failing_step(name))
         yield tried
 
 
@@ -145,7 +146,7 @@ def objects_of(s3: Any, bucket: str) -> dict[str, bytes]:
 
 
 def empty_later(s3: Any, served: Served, bucket: str) -> None:
-    """Remove all that is listed, an hour on."""
+    """Delete all listed versions, with the gateway's clock an hour ahead."""
     later = mock.Mock(time_ns=lambda: time.time_ns() + HOUR_NS)
     with mock.patch.object(served.gateway.expiry._tree, "_clock", later):
         for key, version, *_ in versions_of(s3, bucket):
@@ -156,11 +157,22 @@ def empty_later(s3: Any, served: Served, bucket: str) -> None:
 @pytest.mark.parametrize(
     "story",
     [
-        put, put_long, replace, replace_long, remove, replace_kept, remove_kept, remove_newest,
-        remove_marker, upload, complete, abort, copy,
+        put,
+        put_long,
+        replace,
+        replace_long,
+        remove,
+        replace_versioned,
+        remove_versioned,
+        remove_newest,
+        remove_marker,
+        upload,
+        complete,
+        abort,
+        copy,
     ],
-)  # fmt: skip
-def test_a_death_at_any_step_costs_one_request(s3, served, story, key) -> None:
+)
+def test_a_crash_at_any_step_fails_only_one_request(s3, served, story, key) -> None:
     def only(body: bytes | None) -> dict[str, bytes]:
         return {} if body is None else {key: body}
 
@@ -168,7 +180,7 @@ def test_a_death_at_any_step_costs_one_request(s3, served, story, key) -> None:
         bucket = f"bucket-{next(NUMBERS)}"
         s3.create_bucket(Bucket=bucket)
         request, before, after = story(s3, {"Bucket": bucket, "Key": key})
-        with dying(served, steps) as tried:
+        with crashing(served, steps) as tried:
             request()
         assert objects_of(s3, bucket) in (only(before), only(after)), tried[: steps + 1]
         request()
@@ -184,25 +196,25 @@ def test_a_death_at_any_step_costs_one_request(s3, served, story, key) -> None:
 
 
 @pytest.mark.parametrize(
-    ("step", "ask"),
+    ("step", "send"),
     [
-        ("unlink", lambda s3, here: s3.delete_object(**here)),
-        ("setxattr", lambda s3, here: s3.put_object_tagging(**here, Tagging={"TagSet": []})),
-        ("mkdir", lambda s3, here: s3.create_multipart_upload(**here)),
+        ("unlink", lambda s3, target: s3.delete_object(**target)),
+        ("setxattr", lambda s3, target: s3.put_object_tagging(**target, Tagging={"TagSet": []})),
+        ("mkdir", lambda s3, target: s3.create_multipart_upload(**target)),
     ],
 )
-def test_a_change_that_was_lost_is_not_told_as_done(s3, served, bucket, step, ask) -> None:
-    files, here = served.gateway.expiry._files, {"Bucket": bucket, "Key": "a"}
+def test_a_lost_change_is_not_reported_as_success(s3, served, bucket, step, send) -> None:
+    files, target = served.gateway.expiry._files, {"Bucket": bucket, "Key": "a"}
     plain, client = getattr(files, step), files.client
     for _ in range(3):  # until the directory is delegated
-        s3.put_object(**here)
-    s3.create_multipart_upload(**here)
+        s3.put_object(**target)
+    s3.create_multipart_upload(**target)
 
     async def behind_a_failure(*arguments: Any, **more: Any) -> Any:
-        """Go the way of an operation in line when the session expires."""
+        """Fail like a queued operation whose session expires."""
         failing = meta.RemoveXattr(ino=1 << 40, name=b"user.none")
         client.queue.put(client.session.trusted_lane(0), failing, ())
         return await plain(*arguments, **more)
 
     with mock.patch.object(files, step, behind_a_failure):
-        assert code_of(lambda: ask(s3, here)) == "ServiceUnavailable"
+        assert code_of(lambda: send(s3, target)) == "ServiceUnavailable"

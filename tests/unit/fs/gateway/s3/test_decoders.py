@@ -1,7 +1,8 @@
-"""Whatever a client sends, or a program notes on a mount, the gateway answers or refuses by name.
+"""Fuzzes the S3 gateway's parsers: any input gets a response or a named S3 error.
 
-Requests go to `Gateway.answer` without a socket, so what it raises fails the test. They are signed
-after they were damaged, so the damage reaches what reads behind the signature.
+Input comes from clients and from attributes set on a mount. Requests go to the gateway without a
+socket, so any exception fails the test. They are signed after mutation, so that the mutation
+reaches the parsers behind the signature check.
 """
 
 from __future__ import annotations
@@ -42,12 +43,12 @@ DATE = "Mon, 01 Jan 2024 00:00:00 GMT"
 FAR = "Mon, 01 Jan 99999999999999999999 00:00:00 GMT"
 STARS = "*a" * 7 + "*b"
 MANY = "a" * 60
-"""A regular expression takes many seconds to find that this does not fit `STARS`."""
+"""A string that a regular expression for `STARS` would take many seconds to reject."""
 few = settings(seeded, max_examples=10)
 
 
-class Said(NamedTuple):
-    """An answer; `code` is that of an error."""
+class Reply(NamedTuple):
+    """An S3 response; `code` is its error code, if any."""
 
     status: int
     code: str
@@ -56,37 +57,43 @@ class Said(NamedTuple):
 
 
 class Ended:
-    """A stream that has no more than what came with the head."""
+    """A stream at end of file, for a body that arrived together with its headers."""
 
     async def receive_into(self, _buffer: memoryview) -> int:
         return 0
 
 
 class Client:
-    """Asks of a bucket of its own, which has the object `k` and an upload to it."""
+    """A raw S3 client with its own bucket, which holds the object `k` and an upload to it."""
 
     def __init__(self, served: Served) -> None:
         self.served = served
         self.bucket = f"decoders-{next(NUMBERS)}"
-        assert self.ask("PUT", "").status == self.ask("PUT", "/k", body=b"bytes").status == 200
-        begun = self.ask("POST", "/k?uploads").body
+        assert (
+            self.send_request("PUT", "").status
+            == self.send_request("PUT", "/k", body=b"bytes").status
+            == 200
+        )
+        begun = self.send_request("POST", "/k?uploads").body
         self.upload = parse(begun, "InitiateMultipartUploadResult").get("UploadId")
-        self.etag = self.ask("PUT", "/k?uploadId=UPLOAD&partNumber=1", body=b"x").headers["etag"]
+        self.etag = self.send_request("PUT", "/k?uploadId=UPLOAD&partNumber=1", body=b"x").headers[
+            "etag"
+        ]
 
-    def ask(
+    def send_request(
         self, method: str, target: str, headers: Mapping[str, str] | None = None,
         body: bytes = b"", *, signs: bool = True,
-    ) -> Said:  # fmt: skip
-        """Send a request; fail unless the answer can be sent, and is no fault of the server."""
+    ) -> Reply:  # fmt: skip
+        """Send a request; assert that the response is valid HTTP and not a server error."""
         path, _, query = target.replace("UPLOAD", getattr(self, "upload", "")).partition("?")
         path = f"/{self.bucket}{path}"
         sent = {"host": "h", **(headers or {})}
         if signs:
             sent = _signed(method, path, query, sent)
-        found = head.parse(bytearray(b"PUT / HTTP/1.0\r\ncontent-length: %d\r\n\r\n" % len(body)))
+        parsed = head.parse(bytearray(b"PUT / HTTP/1.0\r\ncontent-length: %d\r\n\r\n" % len(body)))
         request = Request(
             id="1", method=method, path=path, query=query, headers=sent, peer="127.0.0.1",
-            body=StreamBody(found, Ended(), bytearray(body)), secure=False,
+            body=StreamBody(parsed, Ended(), bytearray(body)), secure=False,
         )  # fmt: skip
         with quickly(2.0):
             answer = self.served.do(self.served.gateway.answer, request)
@@ -96,9 +103,9 @@ class Client:
         code = ""
         if answer.body[:5] == b"<?xml":
             code = ET.fromstring(answer.body).findtext("Code", "")
-        return Said(answer.status, code, answer.headers, answer.body)
+        return Reply(answer.status, code, answer.headers, answer.body)
 
-    def note(self, path: str, name: bytes, value: bytes) -> None:
+    def set_xattr(self, path: str, name: bytes, value: bytes) -> None:
         """Set an attribute as a program on a mount does."""
         files = self.served.files
         self.served.do(files.setxattr, self.attr(path).ino, name, value)
@@ -121,19 +128,19 @@ def _signed(method: str, path: str, query: str, headers: dict[str, str]) -> dict
     digest = hashlib.sha256(canonical.encode("latin-1")).hexdigest()
     text = f"AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{digest}".encode()
     signature = hmac.new(signing_key(ROOT.secret, stamp[:8], "r"), text, "sha256").hexdigest()
-    said = f"Credential=ROOT/{scope}, SignedHeaders={';'.join(names)}, Signature={signature}"
-    return {"authorization": f"AWS4-HMAC-SHA256 {said}", **headers}
+    fields = f"Credential=ROOT/{scope}, SignedHeaders={';'.join(names)}, Signature={signature}"
+    return {"authorization": f"AWS4-HMAC-SHA256 {fields}", **headers}
 
 
 def _now() -> tuple[str, str]:
-    """Give the stamp and the scope of a signature."""
+    """Return the current SigV4 timestamp and credential scope."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     return stamp, f"{stamp[:8]}/r/s3/aws4_request"
 
 
 @pytest.fixture(scope="module")
 def gateway() -> Iterator[Served]:
-    """Not the one of the other tests: these leave buckets that cannot be opened."""
+    """A separate gateway, because these tests leave unusable buckets behind."""
     with serve() as served:
         yield served
 
@@ -144,13 +151,13 @@ def client(gateway: Served) -> Client:
 
 
 def changed(good: Mapping[str, str]) -> st.SearchStrategy[dict[str, bytes]]:
-    """Give names and values, one or two of the values damaged."""
+    """Return a strategy that corrupts one or two values of a mapping."""
     whole = {name: value.encode() for name, value in good.items()}
-    one = st.one_of(
+    item = st.one_of(
         st.tuples(st.just(name), spliced(value) | st.sampled_from(ODD))
         for name, value in whole.items()
     )
-    return st.lists(one, min_size=1, max_size=2).map(lambda some: whole | dict(some))
+    return st.lists(item, min_size=1, max_size=2).map(lambda some: whole | dict(some))
 
 
 def as_query(values: Mapping[str, bytes]) -> str:
@@ -158,7 +165,7 @@ def as_query(values: Mapping[str, bytes]) -> str:
 
 
 def as_headers(values: Mapping[str, bytes]) -> dict[str, str]:
-    """Give what HTTP lets through."""
+    """Convert values to headers, removing the bytes that HTTP forbids."""
     return {n: v.translate(None, b"\0\r\n\v\f").decode("latin-1") for n, v in values.items()}
 
 
@@ -167,11 +174,11 @@ def as_headers(values: Mapping[str, bytes]) -> dict[str, str]:
 
 def presigned(**changes: str) -> dict[str, str]:
     stamp, scope = _now()
-    said = {
+    fields = {
         "Algorithm": "AWS4-HMAC-SHA256", "Credential": f"ROOT/{scope}", "Date": stamp,
         "Expires": "3600", "SignedHeaders": "host", "Signature": "00", "Content-Sha256": "x",
     }  # fmt: skip
-    return {f"X-Amz-{name}": value for name, value in (said | changes).items()}
+    return {f"X-Amz-{name}": value for name, value in (fields | changes).items()}
 
 
 def test_signatures(client: Client) -> None:
@@ -181,9 +188,9 @@ def test_signatures(client: Client) -> None:
     @settings(seeded, max_examples=25)
     @given(changed(presigned()), changed(old), changed(headers))
     def check(new: dict[str, bytes], old: dict[str, bytes], headers: dict[str, bytes]) -> None:
-        assert client.ask("GET", f"/k?{as_query(new)}", signs=False).code
-        assert client.ask("GET", f"/k?{as_query(old)}", signs=False).code
-        assert client.ask("GET", "/k", as_headers(headers), signs=False).code
+        assert client.send_request("GET", f"/k?{as_query(new)}", signs=False).code
+        assert client.send_request("GET", f"/k?{as_query(old)}", signs=False).code
+        assert client.send_request("GET", "/k", as_headers(headers), signs=False).code
 
     check()
 
@@ -200,20 +207,20 @@ def test_signatures(client: Client) -> None:
     ],
     ids=lambda text: text[:20],
 )
-def test_odd_addresses(client: Client, name: str, value: str, code: str) -> None:
+def test_malformed_presigned_urls(client: Client, name: str, value: str, code: str) -> None:
     values = presigned(**{name: value.replace("DAY", _now()[0][:8])})
     query = "&".join(map("=".join, values.items()))
-    said = client.ask("GET", f"/k?{query}", {"x": "x" * 2000}, signs=False)
-    assert said.code == code
-    assert len(said.body) < 20_000
+    response = client.send_request("GET", f"/k?{query}", {"x": "x" * 2000}, signs=False)
+    assert response.code == code
+    assert len(response.body) < 20_000
 
 
-def test_odd_times_of_signatures(client: Client) -> None:
+def test_malformed_signature_timestamps(client: Client) -> None:
     old = f"/k?AWSAccessKeyId=ROOT&Signature=x&Expires={DIGITS}"
-    assert client.ask("GET", old, signs=False).code == "AccessDenied"
-    assert client.ask("GET", "/k", {"x-amz-date": "", "date": FAR}).code == "AccessDenied"
+    assert client.send_request("GET", old, signs=False).code == "AccessDenied"
+    assert client.send_request("GET", "/k", {"x-amz-date": "", "date": FAR}).code == "AccessDenied"
     for stamp in ("20240230T000000Z", "20240101T250000Z", "00000101T000000Z", "20240101T000000"):
-        assert client.ask("GET", "/k", {"x-amz-date": stamp}).code == "AccessDenied"
+        assert client.send_request("GET", "/k", {"x-amz-date": stamp}).code == "AccessDenied"
 
 
 # --- queries and headers
@@ -245,17 +252,17 @@ def test_queries_and_headers(client: Client, name: str) -> None:
     line, query, headers = REQUESTS[name]
     method, _, path = line.partition(" ")
 
-    def ask(values: dict[str, bytes]) -> Said:
+    def send_request(values: dict[str, bytes]) -> Reply:
         values = {n: v.replace(b"BUCKET", client.bucket.encode()) for n, v in values.items()}
         target = f"{path}?{as_query({n: values[n] for n in query})}"
-        return client.ask(method, target, as_headers({n: values[n] for n in headers}))
+        return client.send_request(method, target, as_headers({n: values[n] for n in headers}))
 
-    assert not ask({n: v.encode() for n, v in (query | headers).items()}).code
+    assert not send_request({n: v.encode() for n, v in (query | headers).items()}).code
 
     @few
     @given(changed(query | headers))
     def check(values: dict[str, bytes]) -> None:
-        ask(values)
+        send_request(values)
 
     check()
 
@@ -279,9 +286,9 @@ ODD_REQUESTS = {
 
 
 @pytest.mark.parametrize("name", ODD_REQUESTS)
-def test_odd_requests(client: Client, name: str) -> None:
+def test_malformed_requests(client: Client, name: str) -> None:
     method, target, headers, code = ODD_REQUESTS[name]
-    assert client.ask(method, target, headers).code == code
+    assert client.send_request(method, target, headers).code == code
 
 
 # --- bodies in chunks
@@ -293,22 +300,22 @@ def test_chunks_and_trailers(client: Client) -> None:
     signed = b"3%b\r\none\r\n0%b\r\nx-amz-trailer-signature:0\r\n\r\n" % (mark, mark)
     headers = WRAPPED | {"x-amz-trailer": "x-amz-checksum-crc32"}
     signing = headers | {"x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER"}
-    assert client.ask("PUT", "/k", headers, plain).status == 200
+    assert client.send_request("PUT", "/k", headers, plain).status == 200
 
     @settings(seeded, max_examples=25)
     @given(spliced(plain), spliced(signed))
     def check(plain: bytes, signed: bytes) -> None:
-        client.ask("PUT", "/k", headers, plain)
-        assert client.ask("PUT", "/k", signing, signed).code
+        client.send_request("PUT", "/k", headers, plain)
+        assert client.send_request("PUT", "/k", signing, signed).code
 
     check()
 
 
 def peak_bytes(client: Client, target: str, headers: dict[str, str], body: bytes) -> int:
-    """Give how much memory it takes to refuse a document that nobody signed."""
+    """Return the peak memory used to refuse an unsigned request body."""
     tracemalloc.start()
     try:
-        assert client.ask("PUT", target, headers, body, signs=False).code
+        assert client.send_request("PUT", target, headers, body, signs=False).code
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -319,7 +326,7 @@ def test_short_chunks_take_no_memory(client: Client) -> None:
     assert peak_bytes(client, "?tagging", headers, b"1\r\nx\r\n" * 5000 + b"0\r\n\r\n") < 1 << 20
 
 
-def test_short_chunks_of_a_long_object_are_digested_as_they_come(
+def test_short_chunks_of_a_large_object_are_hashed_as_they_arrive(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     taken: list[int] = []
@@ -330,7 +337,7 @@ def test_short_chunks_of_a_long_object_are_digested_as_they_come(
     body = b"1\r\nx\r\n" * 1000 + b"%x\r\n%s\r\n0\r\n\r\n" % (len(rest), rest)
     headers = WRAPPED | {"x-amz-decoded-content-length": str(1000 + len(rest))}
     whole = b"x" * 1000 + rest
-    etag = client.ask("PUT", "/long", headers, body).headers["etag"]
+    etag = client.send_request("PUT", "/long", headers, body).headers["etag"]
     assert etag == f'"{hashlib.md5(whole).hexdigest()}"'
     assert max(taken) == 100
 
@@ -368,7 +375,7 @@ TEXTS = (
     "9999-12-31T23:00:00-01:00",
     "<a/>",
 )
-"""Each takes the place of every text of every document."""
+"""Unusual values, each substituted for every text node of every XML document."""
 
 
 @pytest.mark.parametrize("line", DOCUMENTS)
@@ -376,14 +383,14 @@ def test_documents(client: Client, line: str) -> None:
     method, target = line.split()
     good = DOCUMENTS[line]
 
-    def send(body: bytes) -> Said:
-        said = client.ask(method, target, body=body)
-        if method == "PUT" and not said.code:
-            assert client.ask("GET", target, {"origin": "http://a"}).status == 200
-        return said
+    def send(body: bytes) -> Reply:
+        response = client.send_request(method, target, body=body)
+        if method == "PUT" and not response.code:
+            assert client.send_request("GET", target, {"origin": "http://a"}).status == 200
+        return response
 
-    for found, text in itertools.product(re.finditer(r"(?<=>)[^<]+", good), TEXTS):
-        send((good[: found.start()] + text + good[found.end() :]).encode())
+    for match, text in itertools.product(re.finditer(r"(?<=>)[^<]+", good), TEXTS):
+        send((good[: match.start()] + text + good[match.end() :]).encode())
     assert not send(good.encode()).code
 
     @few
@@ -400,21 +407,24 @@ def test_documents(client: Client, line: str) -> None:
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-16-le", "utf-16-be"])
 def test_declarations_are_refused_in_every_encoding(client: Client, encoding: str) -> None:
     declared = '<!DOCTYPE Tagging [<!ENTITY e "a">]>' + TAGS.replace(">a<", ">&e;<")
-    assert client.ask("PUT", "?tagging", body=declared.encode(encoding)).code == "MalformedXML"
-    assert client.ask("PUT", "?tagging", body=TAGS.encode(encoding)).status == 204
+    assert (
+        client.send_request("PUT", "?tagging", body=declared.encode(encoding)).code
+        == "MalformedXML"
+    )
+    assert client.send_request("PUT", "?tagging", body=TAGS.encode(encoding)).status == 204
 
 
-def test_namespaces_mean_nothing_and_take_no_memory(client: Client) -> None:
+def test_namespaces_are_ignored_and_take_no_memory(client: Client) -> None:
     assert parse(b'<s:A xmlns:s="x" xmlns="y"><B>b<!-- c -->d</B></s:A>', "A").get("B") == "bd"
     body = f'<a xmlns="{"x" * 20_000}">{"".join(f"<b{n}/>" for n in range(1000))}</a>'
     assert peak_bytes(client, "?tagging", {}, body.encode()) < 4 << 20
 
 
-def test_stars_in_rules_take_no_time(client: Client) -> None:
+def test_wildcards_in_cors_rules_match_quickly(client: Client) -> None:
     rules = DOCUMENTS["PUT ?cors"].replace("*", STARS)
-    assert client.ask("PUT", "?cors", body=rules.encode()).status == 200
-    assert "vary" not in client.ask("GET", "/k", {"origin": MANY}).headers
-    assert "vary" in client.ask("GET", "/k", {"origin": MANY + "b"}).headers
+    assert client.send_request("PUT", "?cors", body=rules.encode()).status == 200
+    assert "vary" not in client.send_request("GET", "/k", {"origin": MANY}).headers
+    assert "vary" in client.send_request("GET", "/k", {"origin": MANY + "b"}).headers
 
 
 # --- policies
@@ -440,9 +450,9 @@ def test_policies(client: Client) -> None:
     @example({"Condition": {"StringLike": {"aws:Referer": STARS}}})
     def check(changes: dict[str, Any]) -> None:
         body = json.dumps({"Statement": [STATEMENT | changes]}).encode()
-        assert client.ask("PUT", "?policy", body=body).code in {"", "MalformedPolicy"}
-        said = client.ask("GET", f"/{MANY}", {"referer": MANY}, signs=False)
-        assert said.code in {"NoSuchKey", "AccessDenied"}
+        assert client.send_request("PUT", "?policy", body=body).code in {"", "MalformedPolicy"}
+        response = client.send_request("GET", f"/{MANY}", {"referer": MANY}, signs=False)
+        assert response.code in {"NoSuchKey", "AccessDenied"}
 
     check()
 
@@ -457,9 +467,9 @@ def test_policies(client: Client) -> None:
     ],
     ids=["deep", "digits", "surrogate", "long"],
 )
-def test_odd_policies(client: Client, body: bytes, code: str) -> None:
-    assert client.ask("PUT", "?policy", body=body).code == code
-    assert client.ask("PUT", "?policy", body=body, signs=False).code == "AccessDenied"
+def test_malformed_policies(client: Client, body: bytes, code: str) -> None:
+    assert client.send_request("PUT", "?policy", body=body).code == code
+    assert client.send_request("PUT", "?policy", body=body, signs=False).code == "AccessDenied"
 
 
 # --- forms
@@ -472,7 +482,7 @@ FIELDS = {
 
 
 def form(fields: Mapping[str, bytes], policy: bytes | None = None) -> bytes:
-    """Give a form that is signed; its policy allows it, unless another is given."""
+    """Build a signed upload form, by default with a policy that allows it."""
     conditions = [["starts-with", f"${name}", ""] for name in (*fields, "bucket")]
     allowing = json.dumps({"expiration": "2100-01-01T00:00:00Z", "conditions": conditions})
     text = base64.b64encode(allowing.encode() if policy is None else policy)
@@ -485,15 +495,15 @@ def form(fields: Mapping[str, bytes], policy: bytes | None = None) -> bytes:
 
 def test_forms(client: Client) -> None:
     good = form({name: value.encode() for name, value in FIELDS.items()})
-    assert client.ask("POST", "", FORM, good, signs=False).status == 303
+    assert client.send_request("POST", "", FORM, good, signs=False).status == 303
     policies = st.builds(
-        lambda end, one: json.dumps({"expiration": end, "conditions": [one]}).encode(),
+        lambda end, item: json.dumps({"expiration": end, "conditions": [item]}).encode(),
         st.just("2100-01-01T00:00:00Z") | json_values, json_values,
     )  # fmt: skip
     version_4 = {"x-amz-algorithm": b"AWS4-HMAC-SHA256", "x-amz-signature": b"0"}
 
     @settings(seeded, max_examples=50)
-    @given(spliced(good) | changed(FIELDS).map(form) | policies.map(lambda one: form({}, one)))
+    @given(spliced(good) | changed(FIELDS).map(form) | policies.map(lambda item: form({}, item)))
     @example(form({}, b"[" * 10_000))
     @example(form({"key": b"k", "redirect": b"http://["}))
     @example(form({"key": b"k", "redirect": b"http://a/\0"}))
@@ -502,12 +512,12 @@ def test_forms(client: Client) -> None:
     @example(form(version_4 | {"x-amz-credential": b"ROOT/\xff/r/s3/aws4_request"}))
     @example(b"--B\r\nContent-Disposition:" + b';name="\\' * 500 + b";" + b" " * 4000)
     def check(body: bytes) -> None:
-        client.ask("POST", "", FORM, body, signs=False)
+        client.send_request("POST", "", FORM, body, signs=False)
 
     check()
     for kind in (" " * 30_000, "boundary= " * 3000, 'boundary="' * 3000):
         headers = {"content-type": f"multipart/form-data;{kind}"}
-        assert client.ask("POST", "", headers, good, signs=False).code
+        assert client.send_request("POST", "", headers, good, signs=False).code
 
 
 @pytest.mark.parametrize(
@@ -515,19 +525,26 @@ def test_forms(client: Client) -> None:
     [b"--B\r\n" + b"x: y\r\n" * 20_000, form({f"{n:01000}": b"" for n in range(100)}, b"{}")],
     ids=["lines", "names"],
 )
-def test_the_heads_of_a_form_are_bounded(client: Client, body: bytes) -> None:
-    assert client.ask("POST", "", FORM, body, signs=False).code == "MaxPostPreDataLengthExceeded"
+def test_form_part_headers_are_limited(client: Client, body: bytes) -> None:
+    assert (
+        client.send_request("POST", "", FORM, body, signs=False).code
+        == "MaxPostPreDataLengthExceeded"
+    )
 
 
-# --- what programs on a mount can set
+# --- attributes that programs on a mount can set
 
 words = st.sampled_from(["", "a\r\nb", "a/b", "<", "\0", "x" * 300, "Content-Length", "sha1"])
-noted = json_values | words | st.dictionaries(words, words) | st.lists(st.integers(-9, 9))
+stored_values = json_values | words | st.dictionaries(words, words) | st.lists(st.integers(-9, 9))
 
 
-def test_notes(gateway: Served) -> None:
+def test_corrupt_object_metadata(gateway: Served) -> None:
     @few
-    @given(st.dictionaries(st.sampled_from(metadata.Notes.__struct_fields__), noted, max_size=2))
+    @given(
+        st.dictionaries(
+            st.sampled_from(metadata.Notes.__struct_fields__), stored_values, max_size=2
+        )
+    )
     @example({"id": "a\r\nb"})
     @example({"id": "a/b"})
     @example({"checksum": {"<": "a"}})
@@ -537,58 +554,64 @@ def test_notes(gateway: Served) -> None:
     @example({"parts": [99]})
     def check(said: dict[str, Any]) -> None:
         client = Client(gateway)
-        client.ask("PUT", "?versioning", body=DOCUMENTS["PUT ?versioning"].encode())
+        client.send_request("PUT", "?versioning", body=DOCUMENTS["PUT ?versioning"].encode())
         whole = {"version": client.attr("/k").data_version, "etag": "e"}
-        client.note("/k", metadata.XATTR, json.dumps(whole | said).encode())
-        wishes = {"x-amz-checksum-mode": "ENABLED", "x-amz-object-attributes": "Checksum"}
+        client.set_xattr("/k", metadata.XATTR, json.dumps(whole | said).encode())
+        headers = {"x-amz-checksum-mode": "ENABLED", "x-amz-object-attributes": "Checksum"}
         for target in ("/k", "/k?attributes", "/k?tagging", "?versions"):
-            assert client.ask("GET", target, wishes).status == 200
-        assert "--" not in client.ask("GET", "/k?partNumber=1").headers["content-range"]
-        assert client.ask("DELETE", "/k").status == 204
+            assert client.send_request("GET", target, headers).status == 200
+        assert "--" not in client.send_request("GET", "/k?partNumber=1").headers["content-range"]
+        assert client.send_request("DELETE", "/k").status == 204
 
     check()
 
 
-def test_records_of_uploads(gateway: Served) -> None:
+def test_corrupt_upload_records(gateway: Served) -> None:
     @few
-    @given(st.dictionaries(st.sampled_from(uploads.Record.__struct_fields__), noted, max_size=2))
+    @given(
+        st.dictionaries(
+            st.sampled_from(uploads.Record.__struct_fields__), stored_values, max_size=2
+        )
+    )
     @example({"algorithm": "sha1"})
     @example({"notes": {"checksum": {"<": "a"}}})
     def check(said: dict[str, Any]) -> None:
         client = Client(gateway)
         summed = {"x-amz-sdk-checksum-algorithm": "sha1"}
-        client.ask("PUT", "/k?uploadId=UPLOAD&partNumber=1", summed, b"x")
+        client.send_request("PUT", "/k?uploadId=UPLOAD&partNumber=1", summed, b"x")
         record = {"key": "k", "user": "root", "notes": {}} | said
-        client.note(f"/.s3/uploads/{client.upload}", uploads.XATTR, json.dumps(record).encode())
-        assert client.ask("GET", "?uploads").status == 200
+        client.set_xattr(
+            f"/.s3/uploads/{client.upload}", uploads.XATTR, json.dumps(record).encode()
+        )
+        assert client.send_request("GET", "?uploads").status == 200
         line = "POST /k?uploadId=UPLOAD"
-        client.ask(*line.split(), body=DOCUMENTS[line].encode())
+        client.send_request(*line.split(), body=DOCUMENTS[line].encode())
 
     check()
 
 
-def test_other_names_among_uploads_and_parts(client: Client) -> None:
+def test_stray_entries_among_uploads_and_parts(client: Client) -> None:
     files, part = client.served.files, client.attr(f"/.s3/uploads/{client.upload}/00001").ino
     for path in ("", f"/{client.upload}"):
         client.served.do(files.link, part, client.attr(f"/.s3/uploads{path}").ino, b"\xff")
     client.served.do(files.sync)
-    assert client.ask("GET", "?uploads").body.count(b"<Upload>") == 1
-    assert client.ask("GET", "/k?uploadId=UPLOAD").body.count(b"<Part>") == 1
+    assert client.send_request("GET", "?uploads").body.count(b"<Upload>") == 1
+    assert client.send_request("GET", "/k?uploadId=UPLOAD").body.count(b"<Part>") == 1
 
 
-def test_settings(gateway: Served) -> None:
+def test_corrupt_bucket_settings(gateway: Served) -> None:
     @few
-    @given(st.sampled_from(Settings.__struct_fields__), noted.map(json.dumps))
+    @given(st.sampled_from(Settings.__struct_fields__), stored_values.map(json.dumps))
     @example("policy", "{")
     @example("expiry", json.dumps([{"date_ms": 10**20}]))
     @example("cors", '[{"x":' + "[" * 50_000)
     def check(name: str, value: str) -> None:
         client = Client(gateway)
-        client.note("", PREFIX + name.encode(), value.encode())
+        client.set_xattr("", PREFIX + name.encode(), value.encode())
         with suppress(Corrupt):
             gateway.do(read_settings, gateway.files, client.attr("").ino)
             for word in ("cors", "lifecycle", "policy", "tagging", "versioning"):
-                client.ask("GET", f"?{word}", {"origin": "http://a"})
+                client.send_request("GET", f"?{word}", {"origin": "http://a"})
 
     check()
     gateway.do(gateway.gateway.expiry.look)

@@ -1,4 +1,4 @@
-"""What gateways stored at a site that was left comes over at failback, hidden state included."""
+"""Tests that failback merges a diverged site's S3 objects, including hidden state."""
 
 from __future__ import annotations
 
@@ -34,28 +34,31 @@ class Site:
     async def etags(self, key: bytes) -> list[str]:
         current = (await self.tree.find(self.bucket, key)).attr
         older = await self.versions.of(self.bucket, key, current.ino)
-        return [(await read_notes(self.files, current)).etag, *(one.notes.etag for one in older)]
+        return [
+            (await read_notes(self.files, current)).etag,
+            *(version.notes.etag for version in older),
+        ]
 
 
-def test_versions_unusual_keys_and_etags_come_over() -> None:
-    async def story(sites: Sites) -> None:
+def test_versions_unusual_keys_and_etags_are_merged() -> None:
+    async def scenario(sites: Sites) -> None:
         ino = (await sites.first.make_directories("/b")).ino
         first = Site(sites.first, ino)
         await write_setting(sites.first, first.bucket, "versioning", ENABLED)
         for key in KEYS[:2]:
             await first.put(key, "common")
         await sites.diverge()
-        there, here = Site(sites.a, ino), Site(sites.b, ino)
+        site_a, site_b = Site(sites.a, ino), Site(sites.b, ino)
         await trio.sleep(1)
         for key in KEYS:
-            await there.put(key, "second")
-            await there.put(key, "third")
+            await site_a.put(key, "second")
+            await site_a.put(key, "third")
         other = Site(sites.b, (await sites.b.make_directories("/other")).ino)
         await other.put(b"d/./y", "here")
         assert await sites.merge(Options(merge=True)) == {}
         for key in KEYS:
-            assert await here.etags(key) == await there.etags(key)
-        assert await here.etags(b"d//x") == ["third", "second", "common"]
+            assert await site_b.etags(key) == await site_a.etags(key)
+        assert await site_b.etags(b"d//x") == ["third", "second", "common"]
         assert await other.etags(b"d/./y") == ["here"]
 
-    with_sites(story, level=4)
+    with_sites(scenario, level=4)

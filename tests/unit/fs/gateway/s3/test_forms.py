@@ -1,4 +1,4 @@
-"""Uploads by HTML forms, with policies as clients make them."""
+"""Tests of S3 uploads from HTML forms, with POST policies as clients generate them."""
 
 import base64
 import hashlib
@@ -16,12 +16,12 @@ POOL = urllib3.PoolManager()
 
 
 def send(url, fields, body=BODY, name="a.bin", behind=(), boundary=None):
-    """Send a form as a browser does; give status, error code and headers."""
+    """Send a form as a browser does; return the status, error code and headers."""
     parts = [*fields.items(), ("file", (name, body, "text/x")), *behind]
     data, kind = urllib3.encode_multipart_formdata(parts, boundary)
-    answer = POOL.request("POST", url, body=data, headers={"Content-Type": kind}, redirect=False)
-    code = re.search(rb"<Code>(\w+)", answer.data)
-    return answer.status, code and code[1].decode(), answer.headers
+    response = POOL.request("POST", url, body=data, headers={"Content-Type": kind}, redirect=False)
+    code = re.search(rb"<Code>(\w+)", response.data)
+    return response.status, code and code[1].decode(), response.headers
 
 
 def test_a_presigned_form(s3, served, bucket):
@@ -32,9 +32,9 @@ def test_a_presigned_form(s3, served, bucket):
     )  # fmt: skip
     url, fields = form["url"], form["fields"]
     assert send(url, fields, name=r"C:\photos\ü b.png", behind=[("more", "x")])[:2] == (204, None)
-    found = s3.get_object(Bucket=bucket, Key="up/ü b.png")
-    assert (found["Body"].read(), found["Metadata"]) == (BODY, {"who": "ann"})
-    assert found["ContentType"] == "image/x"
+    response = s3.get_object(Bucket=bucket, Key="up/ü b.png")
+    assert (response["Body"].read(), response["Metadata"]) == (BODY, {"who": "ann"})
+    assert response["ContentType"] == "image/x"
     for changes, body, expected in (
         ({}, BODY + b"x", "EntityTooLarge"),
         ({}, b"x", "EntityTooSmall"),
@@ -49,7 +49,7 @@ def test_a_presigned_form(s3, served, bucket):
 
 
 def old_form(bucket, conditions=(), expiration="2100-01-01T00:00:00.000Z", **more):
-    """Make a form as version 2 signs it."""
+    """Build the fields of an upload form with a version 2 signature."""
     policy = {"expiration": expiration, "conditions": [["starts-with", "$key", ""], *conditions]}
     text = base64.b64encode(json.dumps(policy | {"bucket": bucket}).encode())
     digest = hmac.new(ROOT.secret.encode(), text, hashlib.sha1).digest()
@@ -57,21 +57,21 @@ def old_form(bucket, conditions=(), expiration="2100-01-01T00:00:00.000Z", **mor
     return {"key": "k", **signed, **more}
 
 
-def test_a_condition_on_the_key_holds_of_the_name_of_the_file(s3, served, bucket) -> None:
+def test_a_key_condition_applies_after_filename_substitution(s3, served, bucket) -> None:
     conditions = [{"bucket": bucket}, ["starts-with", "$key", "up/cat"]]
     url, fields = f"{served.url}/{bucket}", old_form(bucket, conditions, key="up/${filename}")
     assert [send(url, fields, name=name)[0] for name in ("cat.png", "dog.png")] == [204, 403]
     assert [o["Key"] for o in s3.list_objects_v2(Bucket=bucket)["Contents"]] == ["up/cat.png"]
 
 
-def test_answers_are_as_the_form_wishes(served, bucket):
+def test_the_form_selects_the_success_status_or_redirect(served, bucket):
     url = f"{served.url}/{bucket}"
-    here = {"bucket": bucket}
-    assert send(url, old_form(bucket, [here]))[0] == 204
-    wish = {"success_action_status": "201"}
-    assert send(url, old_form(bucket, [here, wish], **wish))[0] == 201
+    in_bucket = {"bucket": bucket}
+    assert send(url, old_form(bucket, [in_bucket]))[0] == 204
+    created = {"success_action_status": "201"}
+    assert send(url, old_form(bucket, [in_bucket, created], **created))[0] == 201
     target = {"success_action_redirect": "http://a.example/done?x=1"}
-    status, _, headers = send(url, old_form(bucket, [here, target], **target))
+    status, _, headers = send(url, old_form(bucket, [in_bucket, target], **target))
     assert status == 303
     assert headers["location"].startswith(f"http://a.example/done?x=1&bucket={bucket}&key=k&etag=")
 
@@ -87,7 +87,7 @@ def test_answers_are_as_the_form_wishes(served, bucket):
         ([], "soon", "InvalidPolicyDocument"),
     ],
 )
-def test_policies_that_do_not_hold(served, bucket, conditions, expiration, code):
+def test_unmet_and_invalid_policies_are_refused(served, bucket, conditions, expiration, code):
     assert send(f"{served.url}/{bucket}", old_form(bucket, conditions, expiration))[1] == code
 
 
@@ -95,20 +95,20 @@ def test_forms_without_a_policy_or_a_file(served, bucket):
     url = f"{served.url}/{bucket}"
     assert send(url, {"key": "k"})[1] == "AccessDenied"
     data, kind = urllib3.encode_multipart_formdata({"key": "k"})
-    answer = POOL.request("POST", url, body=data, headers={"Content-Type": kind})
-    assert b"MalformedPOSTRequest" in answer.data
+    response = POOL.request("POST", url, body=data, headers={"Content-Type": kind})
+    assert b"MalformedPOSTRequest" in response.data
     assert b"InvalidRequest" in POOL.request("POST", url, body=b"x").data
 
 
 @pytest.mark.parametrize("size", [0, 1, 65_536, 300_001])
-def test_a_boundary_may_lie_anywhere(s3, served, bucket, size):
+def test_a_boundary_may_fall_at_any_offset(s3, served, bucket, size):
     body = (b"\r\n--bound" * (size // 9 + 1))[:size]
     url = f"{served.url}/{bucket}"
     assert send(url, old_form(bucket, [{"bucket": bucket}]), body, boundary="boundary")[0] == 204
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == body
 
 
-def test_a_note_of_several_lines_is_a_header_of_one(s3, served, bucket):
+def test_multiline_metadata_becomes_a_single_line_header(s3, served, bucket):
     fields = {"x-amz-meta-note": "one\r\ntwo", "x-amz-meta-a b": "x"}
     conditions = [{name: value} for name, value in fields.items()]
     form = s3.generate_presigned_post(bucket, "k", fields, conditions)

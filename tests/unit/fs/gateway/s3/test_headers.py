@@ -1,4 +1,4 @@
-"""What people write into headers and addresses is signed as they meant it, and comes back so."""
+"""Tests that values in headers and presigned URLs are signed and returned unchanged."""
 
 import pytest
 from botocore.auth import S3SigV4QueryAuth
@@ -8,62 +8,64 @@ from botocore.credentials import Credentials
 from tests.unit.fs.gateway.s3.served import ROOT, Served, ask
 
 
-def test_headers_stand_in_an_old_address_and_are_signed(served: Served, bucket: str) -> None:
+def test_query_headers_of_a_version_2_url_are_signed(served: Served, bucket: str) -> None:
     s3 = served.client(signature_version="s3")
-    said = {"Bucket": bucket, "Key": "a", "ContentType": "", "Metadata": {"a": "", "b": "1"}}
-    address = s3.generate_presigned_url("put_object", said)
+    parameters = {"Bucket": bucket, "Key": "a", "ContentType": "", "Metadata": {"a": "", "b": "1"}}
+    url = s3.generate_presigned_url("put_object", parameters)
     for more in (
         "x-amz-meta-c=1",
         f"x-amz-copy-source={bucket}/b",
         "X-Amz-Meta-B=2&x-amz-meta-b=1",
     ):
-        assert ask(f"{address}&{more}", "PUT", b"x")[0] == 403, more
-    assert ask(address, "PUT", b"x")[0] == 200
-    assert served.client().head_object(Bucket=bucket, Key="a")["Metadata"] == said["Metadata"]
+        assert ask(f"{url}&{more}", "PUT", b"x")[0] == 403, more
+    assert ask(url, "PUT", b"x")[0] == 200
+    assert served.client().head_object(Bucket=bucket, Key="a")["Metadata"] == parameters["Metadata"]
 
 
 @pytest.mark.parametrize("version", ["s3", "s3v4"])
 @pytest.mark.parametrize(("name", "encoding"), [("größe", "latin-1"), ("Å 表", "utf-8")])
-def test_an_address_names_a_download_in_any_script(
+def test_a_presigned_url_can_set_a_non_ascii_download_name(
     served: Served, bucket: str, version: str, name: str, encoding: str
 ) -> None:
-    s3, here = served.client(signature_version=version), {"Bucket": bucket, "Key": name}
-    served.client().put_object(**here)
-    wish = f'attachment; filename="{name}.pdf"'
-    address = s3.generate_presigned_url("get_object", here | {"ResponseContentDisposition": wish})
-    status, _, headers = ask(address)
+    s3, target = served.client(signature_version=version), {"Bucket": bucket, "Key": name}
+    served.client().put_object(**target)
+    disposition = f'attachment; filename="{name}.pdf"'
+    url = s3.generate_presigned_url(
+        "get_object", target | {"ResponseContentDisposition": disposition}
+    )
+    status, _, headers = ask(url)
     assert status == 200
-    assert headers["content-disposition"].encode("latin-1") == wish.encode(encoding)
+    assert headers["content-disposition"].encode("latin-1") == disposition.encode(encoding)
 
 
 @pytest.mark.parametrize("name", ["voilà", "Å", "Åse", "日本語の入力"])
-def test_utf_8_in_a_header_comes_back_byte_for_byte(served: Served, bucket: str, name: str) -> None:
-    """Read as Latin-1, the bytes 0x85 and 0xA0 are a line's end and a blank."""
-    s3, here = served.client(), {"Bucket": bucket, "Key": "a"}
-    wish = f"attachment; filename={name}"
-    s3.put_object(**here, ContentDisposition=wish)
-    headers = ask(s3.generate_presigned_url("get_object", here))[2]
-    assert headers["content-disposition"].encode("latin-1") == wish.encode()
+def test_utf_8_in_a_header_round_trips(served: Served, bucket: str, name: str) -> None:
+    """In Latin-1, the bytes 0x85 and 0xA0 are a line break and a space."""
+    s3, target = served.client(), {"Bucket": bucket, "Key": "a"}
+    disposition = f"attachment; filename={name}"
+    s3.put_object(**target, ContentDisposition=disposition)
+    headers = ask(s3.generate_presigned_url("get_object", target))[2]
+    assert headers["content-disposition"].encode("latin-1") == disposition.encode()
 
 
-def put_by_address(served: Served, path: str, headers: dict[str, str], body: bytes = b"") -> int:
-    """PUT with the headers in the query, where the SDK for JavaScript has them; give the status."""
+def put_presigned(served: Served, path: str, headers: dict[str, str], body: bytes = b"") -> int:
+    """PUT with headers in the query, as the JavaScript SDK does; return the status."""
     request = AWSRequest("PUT", f"{served.url}/{path}", params=headers)
     S3SigV4QueryAuth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1").add_auth(request)
     return ask(request.prepare().url, "PUT", body)[0]
 
 
-def test_headers_in_an_address_count(served: Served, bucket: str) -> None:
-    s3, here = served.client(), {"Bucket": bucket, "Key": "ü"}
-    of_nothing = {"x-amz-checksum-crc32": "AAAAAA==", "x-amz-sdk-checksum-algorithm": "CRC32"}
-    tagged = of_nothing | {"x-amz-tagging": "a=b"}
-    assert put_by_address(served, f"{bucket}/%C3%BC", tagged, b"kept") == 200
-    assert s3.get_object_tagging(**here)["TagSet"] == [{"Key": "a", "Value": "b"}]
-    assert put_by_address(served, f"{bucket}/%C3%BC", {"X-Amz-Write-Offset-Bytes": "4"}) == 501
+def test_headers_in_a_presigned_url_take_effect(served: Served, bucket: str) -> None:
+    s3, target = served.client(), {"Bucket": bucket, "Key": "ü"}
+    empty_checksum = {"x-amz-checksum-crc32": "AAAAAA==", "x-amz-sdk-checksum-algorithm": "CRC32"}
+    tagged = empty_checksum | {"x-amz-tagging": "a=b"}
+    assert put_presigned(served, f"{bucket}/%C3%BC", tagged, b"kept") == 200
+    assert s3.get_object_tagging(**target)["TagSet"] == [{"Key": "a", "Value": "b"}]
+    assert put_presigned(served, f"{bucket}/%C3%BC", {"X-Amz-Write-Offset-Bytes": "4"}) == 501
     copied = {
         "x-amz-copy-source": f"{bucket}/%C3%BC", "x-amz-metadata-directive": "REPLACE",
         "x-amz-meta-a": "1",
     }  # fmt: skip
-    assert put_by_address(served, f"{bucket}/copy", copied) == 200
-    found = s3.get_object(Bucket=bucket, Key="copy")
-    assert (found["Body"].read(), found["Metadata"]) == (b"kept", {"a": "1"})
+    assert put_presigned(served, f"{bucket}/copy", copied) == 200
+    response = s3.get_object(Bucket=bucket, Key="copy")
+    assert (response["Body"].read(), response["Metadata"]) == (b"kept", {"a": "1"})

@@ -1,4 +1,4 @@
-"""A request that fails leaves nothing; what a gateway that died leaves keeps nothing alive."""
+"""Tests that failed S3 requests leave nothing, and crash leftovers block no deletion."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ UNFINISHED = b".s3~0123456789abcdef"
 def names_in(served: Served, path: str) -> list[bytes]:
     """List a directory as a mount does."""
 
-    async def look() -> list[bytes]:
+    async def list_names() -> list[bytes]:
         ino = (await served.files.walk(path)).ino
         return sorted([entry.name async for page in served.files.pages(ino) for entry in page])
 
-    return served.do(look)
+    return served.do(list_names)
 
 
 def leave(served: Served, path: str, directories: list[bytes], file: bytes = b"") -> None:
-    """Make what a gateway leaves that dies on its way to an object."""
+    """Create the directories and temporary file that a gateway crash during a PUT leaves."""
 
     async def make() -> None:
         files = served.files
@@ -59,7 +59,7 @@ def leave(served: Served, path: str, directories: list[bytes], file: bytes = b""
         ({"Content-Length": "+8"}, b"IncompleteBody"),
     ],
 )
-def test_a_body_that_is_not_what_it_says_leaves_nothing(
+def test_a_body_that_fails_verification_leaves_nothing(
     served, bucket, headers, code, size, key
 ) -> None:
     if "Content-Length" in headers:
@@ -78,7 +78,7 @@ def test_a_body_that_is_not_what_it_says_leaves_nothing(
         ({"x-amz-acl": "public-read"}, b"AccessControlListNotSupported"),
     ],
 )
-def test_a_head_that_is_refused_leaves_nothing(served, bucket, headers, code) -> None:
+def test_refused_headers_leave_nothing(served, bucket, headers, code) -> None:
     status, answer = signed(served, "PUT", f"/{bucket}/d/a", b"x", **headers)
     assert (status, code in answer) == (400, True), answer
     assert names_in(served, f"/{bucket}") == []
@@ -95,14 +95,14 @@ def test_a_condition_that_fails_leaves_nothing(s3, served, bucket, size, key) ->
 
 @KEYS
 @SIZES
-def test_an_object_that_gets_no_name_leaves_nothing(s3, served, bucket, size, key) -> None:
+def test_a_failed_create_or_link_leaves_nothing(s3, served, bucket, size, key) -> None:
     full = mock.AsyncMock(side_effect=FsError(errno.EDQUOT))
     with mock.patch.multiple(served.gateway.expiry._files, link=full, create_file=full):
         assert code_of(s3.put_object, Bucket=bucket, Key=key, Body=bytes(size)) == "QuotaExceeded"
     assert names_in(served, f"/{bucket}") == []
 
 
-def test_the_directories_of_a_long_body_come_with_its_end(s3, served, bucket) -> None:
+def test_directories_for_a_large_object_are_created_after_its_body(s3, served, bucket) -> None:
     seen: list[Any] = []
     with before(served, "fsync", lambda: seen.append(names_in(served, f"/{bucket}"))):
         s3.put_object(Bucket=bucket, Key="d/e/a", Body=bytes(SMALL_BYTES + 1))
@@ -119,13 +119,13 @@ def test_a_directory_with_a_key_of_its_own_outlasts_its_objects(s3, served, buck
     assert names_in(served, f"/{bucket}") == []
 
 
-def test_an_empty_directory_that_was_left_goes_by_its_prefix(s3, served, bucket) -> None:
+def test_a_leftover_directory_is_deleted_through_its_prefix(s3, served, bucket) -> None:
     leave(served, f"/{bucket}", [b"d", b"e"])
     s3.delete_object(Bucket=bucket, Key="d/e/")
     assert names_in(served, f"/{bucket}") == []
 
 
-def test_leftovers_do_not_keep_a_bucket_but_an_object_keeps_all(s3, served, bucket) -> None:
+def test_only_objects_prevent_bucket_deletion(s3, served, bucket) -> None:
     leave(served, f"/{bucket}", [b"d", b"e"], UNFINISHED)
     leave(served, f"/{bucket}", [b"f"])
     s3.create_multipart_upload(Bucket=bucket, Key="parts")
@@ -137,13 +137,13 @@ def test_leftovers_do_not_keep_a_bucket_but_an_object_keeps_all(s3, served, buck
     assert bucket.encode() not in names_in(served, "/")
 
 
-def test_a_directory_that_somebody_made_keeps_its_bucket(s3, served, bucket) -> None:
+def test_a_user_created_directory_prevents_bucket_deletion(s3, served, bucket) -> None:
     served.do(served.files.mkdir, served.do(served.files.walk, f"/{bucket}").ino, b"mine", 0o755)
     s3.delete_object(Bucket=bucket, Key="mine/none/")
     assert code_of(s3.delete_bucket, Bucket=bucket) == "BucketNotEmpty"
 
 
-def test_half_a_part_does_not_keep_its_upload(s3, served, bucket) -> None:
+def test_an_incomplete_part_does_not_prevent_an_abort(s3, served, bucket) -> None:
     upload = s3.create_multipart_upload(Bucket=bucket, Key="a")["UploadId"]
     leave(served, f"/{bucket}/.s3/uploads/{upload}", [], UNFINISHED)
     s3.abort_multipart_upload(Bucket=bucket, Key="a", UploadId=upload)

@@ -1,4 +1,4 @@
-"""Listings: in the order of keys, whole at any page size, whatever else happens."""
+"""Tests that S3 listings are sorted and complete at any page size, despite changes."""
 
 import itertools
 import random
@@ -25,41 +25,41 @@ def filled(s3):
 
 
 def expected(prefix, delimiter, after=""):
-    """Say what S3 gives, the simple way."""
-    found = []
+    """Compute the expected S3 listing with a naive reference implementation."""
+    listed = []
     for key in sorted(KEYS, key=str.encode):
         if not key.startswith(prefix) or key.encode() <= after.encode():
             continue
         at = key.find(delimiter, len(prefix)) if delimiter else -1
-        shown = key if at < 0 else key[: at + len(delimiter)]
-        if shown not in found:
-            found.append(shown)
-    return found
+        entry = key if at < 0 else key[: at + len(delimiter)]
+        if entry not in listed:
+            listed.append(entry)
+    return listed
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 1000])
 @pytest.mark.parametrize("version", ["list_objects", "list_objects_v2"])
-def test_pages_of_any_size_give_everything_once(s3, filled, version, size):
+def test_pages_of_any_size_list_every_key_once(s3, filled, version, size):
     for prefix, delimiter in itertools.product(
         ("", "a", "a/", "b/", "é", "none", "c/d"), ("", "/", "b", "//")
     ):
         pages = s3.get_paginator(version).paginate(
             Bucket=filled, Prefix=prefix, Delimiter=delimiter, PaginationConfig={"PageSize": size}
         )
-        found = []
+        listed = []
         for page in pages:
-            here = [entry["Key"] for entry in page.get("Contents", [])]
-            here += [entry["Prefix"] for entry in page.get("CommonPrefixes", [])]
-            assert len(here) <= size
-            found += sorted(here, key=str.encode)
-        assert found == expected(prefix, delimiter), (prefix, delimiter)
+            on_page = [entry["Key"] for entry in page.get("Contents", [])]
+            on_page += [entry["Prefix"] for entry in page.get("CommonPrefixes", [])]
+            assert len(on_page) <= size
+            listed += sorted(on_page, key=str.encode)
+        assert listed == expected(prefix, delimiter), (prefix, delimiter)
 
 
-def test_beginning_after_a_key(s3, filled):
+def test_start_after(s3, filled):
     for after in ("", "a", "a/b", "a/", "b", "b/x", "c/zzz", "zzz", " "):
         for prefix in ("", "a", "b/"):
-            found = keys_of(s3, filled, StartAfter=after, Prefix=prefix)
-            assert found == expected(prefix, "", after), (after, prefix)
+            listed = keys_of(s3, filled, StartAfter=after, Prefix=prefix)
+            assert listed == expected(prefix, "", after), (after, prefix)
 
 
 def test_a_directory_larger_than_a_window(s3, served, bucket, monkeypatch):
@@ -71,14 +71,14 @@ def test_a_directory_larger_than_a_window(s3, served, bucket, monkeypatch):
     pages = s3.get_paginator("list_objects_v2").paginate(
         Bucket=bucket, PaginationConfig={"PageSize": 4}
     )
-    found = []
+    listed = []
     for number, page in enumerate(pages):
-        found += [entry["Key"] for entry in page["Contents"]]
+        listed += [entry["Key"] for entry in page["Contents"]]
         served.do(served.files.write_file, f"/{bucket}/0-{number}", b"")
-    assert found == sorted(names)
+    assert listed == sorted(names)
 
 
-def test_what_cannot_be_asked_for(s3, filled):
+def test_invalid_and_empty_listing_requests(s3, filled):
     token = {"Bucket": filled, "ContinuationToken": "no!"}
     assert code_of(s3.list_objects_v2, **token) == "InvalidArgument"
     assert code_of(s3.list_objects_v2, Bucket="nowhere") == "NoSuchBucket"

@@ -64,13 +64,13 @@ def test_the_default_retention_applies(users: Users, locked: str, how: str) -> N
 
 
 def test_a_locked_version_survives_overwrites_and_markers(users: Users, locked: str) -> None:
-    s3, here = users.ann, {"Bucket": locked, "Key": "d/k"}
+    s3, target = users.ann, {"Bucket": locked, "Key": "d/k"}
     version = put(s3, locked, "compliance")
-    later = [s3.delete_object(**here)["VersionId"], s3.put_object(**here)["VersionId"]]
-    objects = [{"Key": "d/k", "VersionId": one} for one in (version, *later)]
+    later = [s3.delete_object(**target)["VersionId"], s3.put_object(**target)["VersionId"]]
+    objects = [{"Key": "d/k", "VersionId": item} for item in (version, *later)]
     done = s3.delete_objects(Bucket=locked, Delete={"Objects": objects}, **BYPASS)
     assert [(e["VersionId"], e["Code"]) for e in done["Errors"]] == [(version, "AccessDenied")]
-    assert s3.get_object(**here)["Body"].read() == b"kept"
+    assert s3.get_object(**target)["Body"].read() == b"kept"
     assert not may(s3.delete_object, locked, "d/k", VersionId=version)
     assert code_of(s3.delete_bucket, Bucket=locked) == "BucketNotEmpty"
     suspend = {"VersioningConfiguration": {"Status": "Suspended"}}
@@ -111,7 +111,7 @@ def test_retention_grows_freely_and_shrinks_only_by_bypass(users: Users, locked,
     assert retain("governance", UNTIL, **BYPASS) == (lock == "governance")
 
 
-def test_who_may_lift_a_lock(users: Users) -> None:
+def test_permissions_to_lift_a_lock(users: Users) -> None:
     bucket = users.bucket(name="backups", ObjectLockEnabledForBucket=True)
     actions = ["s3:PutObject", "s3:PutObjectRetention", "s3:DeleteObjectVersion"]
     users.allow(bucket, {"AWS": "bob"}, actions)
@@ -174,14 +174,16 @@ def test_lifecycle_rules_leave_locked_versions(users: Users, locked: str, lock: 
         with mock.patch.object(expiry, "_clock") as clock:
             clock.time_ns.return_value = time.time_ns() + days * 86_400 * 10**9
             users.served.do(expiry.look)
-    assert {one["VersionId"] for one in s3.list_object_versions(Bucket=locked)["Versions"]} == kept
+    assert {
+        item["VersionId"] for item in s3.list_object_versions(Bucket=locked)["Versions"]
+    } == kept
 
 
 def test_a_repeated_completion_locks_what_the_first_left_unlocked(users: Users, locked) -> None:
-    s3, here = users.ann, {"Bucket": locked, "Key": "k"}
-    here["UploadId"] = s3.create_multipart_upload(**here, **LOCKS["hold"])["UploadId"]
-    part = {"PartNumber": 1, "ETag": s3.upload_part(**here, PartNumber=1, Body=b"x")["ETag"]}
-    complete = partial(s3.complete_multipart_upload, **here, MultipartUpload={"Parts": [part]})
+    s3, target = users.ann, {"Bucket": locked, "Key": "k"}
+    target["UploadId"] = s3.create_multipart_upload(**target, **LOCKS["hold"])["UploadId"]
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"x")["ETag"]}
+    complete = partial(s3.complete_multipart_upload, **target, MultipartUpload={"Parts": [part]})
     with mock.patch.object(locks, "anchor", side_effect=Unavailable("the leader has changed")):
         assert code_of(complete) == "ServiceUnavailable"
     complete()

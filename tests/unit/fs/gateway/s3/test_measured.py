@@ -1,4 +1,4 @@
-"""What is counted of a gateway takes no labels from its clients."""
+"""Tests that S3 gateway metrics have no client-controlled labels."""
 
 from types import SimpleNamespace
 
@@ -17,7 +17,7 @@ def test_requests_are_counted_by_method_and_errors_by_status():
 
     for method in ("GET", "GET", "PUT", "BREW", "SPEW"):
         trio.run(meter.wrap(answer), SimpleNamespace(method=method, path="/any/thing"))
-    counts = {method: sum(took.counts) for method, took in meter.requests.items()}
+    counts = {method: sum(latency.counts) for method, latency in meter.requests.items()}
     assert counts == {**dict.fromkeys(METHODS, 0), "GET": 2, "PUT": 1, "others": 2}
     assert meter.errors == {404: 2}
 

@@ -16,7 +16,7 @@ from tests.unit.fs.gateway.s3.test_operations import MODEL, request_for
 from tests.unit.fs.gateway.s3.test_requests import signed
 
 OPERATIONS = sorted(set(members.APPLIED) - {"PostObject"})
-"""The model has no browser uploads."""
+"""The supported S3 operations, except `PostObject`, which botocore's model lacks."""
 
 
 def test_the_table_lists_the_operations_that_are_served(served: Served) -> None:
@@ -55,11 +55,11 @@ def elements_of(shape: Any) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_each_element_of_a_document_is_known(name: str) -> None:
-    def compare(shape: Any, known: shapes.Shape) -> None:
+    def compare(shape: Any, schema: shapes.Shape) -> None:
         for element, inner in elements_of(shape).items():
-            assert (element in known) != (element in shapes.UNSUPPORTED), element
-            if element in known:
-                compare(inner, known[element][1])
+            assert (element in schema) != (element in shapes.UNSUPPORTED), element
+            if element in schema:
+                compare(inner, schema[element][1])
 
     request = MODEL.operation_model(name).input_shape
     payload = request.members.get(request.serialization.get("payload"))
@@ -79,10 +79,10 @@ def test_each_element_of_a_document_is_known(name: str) -> None:
 def test_every_way_to_store_refuses_the_same_options(s3, bucket, options, code) -> None:
     taken = s3.put_object(Bucket=bucket, Key="a", ServerSideEncryption="AES256")
     assert taken["ServerSideEncryption"] == "AES256"
-    here = {"Bucket": bucket, "Key": "b", **options}
-    assert code_of(s3.put_object, **here) == code
-    assert code_of(s3.create_multipart_upload, **here) == code
-    assert code_of(s3.copy_object, **here, CopySource=f"{bucket}/a") == code
+    target = {"Bucket": bucket, "Key": "b", **options}
+    assert code_of(s3.put_object, **target) == code
+    assert code_of(s3.create_multipart_upload, **target) == code
+    assert code_of(s3.copy_object, **target, CopySource=f"{bucket}/a") == code
     assert keys_of(s3, bucket) == ["a"]
 
 
@@ -125,7 +125,7 @@ def test_no_part_of_a_lifecycle_filter_is_dropped(
     assert signed(served, "PUT", f"/{bucket}?lifecycle", body.encode())[0] == 400
 
 
-def test_a_filter_for_more_than_no_bytes_spares_empty_objects(served, s3, bucket) -> None:
+def test_a_size_greater_than_zero_filter_spares_empty_objects(served, s3, bucket) -> None:
     rule = {"ID": "r", "Status": "Enabled", "Filter": {"ObjectSizeGreaterThan": 0}}
     rules = {"Rules": [rule | {"Expiration": {"Date": "2020-01-01T00:00:00Z"}}]}
     for key in ("", "x"):
@@ -136,18 +136,20 @@ def test_a_filter_for_more_than_no_bytes_spares_empty_objects(served, s3, bucket
 
 
 @pytest.mark.parametrize("begun", [{}, {"ChecksumAlgorithm": "CRC64NVME"}])
-def test_a_checksum_of_the_whole_is_verified_or_refused(s3, bucket, begun) -> None:
-    here = {"Bucket": bucket, "Key": "a"}
-    here["UploadId"] = s3.create_multipart_upload(**here, **begun)["UploadId"]
-    part = {"PartNumber": 1, "ETag": s3.upload_part(**here, PartNumber=1, Body=b"x")["ETag"]}
+def test_a_full_object_checksum_is_verified_or_refused(s3, bucket, begun) -> None:
+    target = {"Bucket": bucket, "Key": "a"}
+    target["UploadId"] = s3.create_multipart_upload(**target, **begun)["UploadId"]
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"x")["ETag"]}
     wrong = {"ChecksumCRC64NVME": base64.b64encode(bytes(8)).decode()}
     complete = s3.complete_multipart_upload
-    assert code_of(complete, **here, **wrong, MultipartUpload={"Parts": [part]}) == "InvalidRequest"
-    assert code_of(complete, **here, MultipartUpload={"Parts": [part | wrong]}) == "InvalidPart"
+    assert (
+        code_of(complete, **target, **wrong, MultipartUpload={"Parts": [part]}) == "InvalidRequest"
+    )
+    assert code_of(complete, **target, MultipartUpload={"Parts": [part | wrong]}) == "InvalidPart"
     assert keys_of(s3, bucket) == []
 
 
-def test_no_body_is_asked_for_before_the_caller_is_admitted(served: Served, bucket: str) -> None:
+def test_no_body_is_read_before_authorization(served: Served, bucket: str) -> None:
     """The server sends `100 Continue` when it first reads the body."""
     for name in OPERATIONS:
         method, target = request_for(name, bucket)
@@ -169,11 +171,11 @@ def test_a_tag_in_a_header_is_not_dropped(s3, bucket) -> None:
 
 
 def test_if_match_compares_strongly(s3, bucket) -> None:
-    here = {"Bucket": bucket, "Key": "a"}
-    weak = "W/" + s3.put_object(**here, Body=b"x")["ETag"]
+    target = {"Bucket": bucket, "Key": "a"}
+    weak = "W/" + s3.put_object(**target, Body=b"x")["ETag"]
     for call in (s3.get_object, s3.put_object, s3.delete_object):
-        assert code_of(call, **here, IfMatch=weak) == "PreconditionFailed"
-    assert code_of(s3.get_object, **here, IfNoneMatch=weak) == "304"
+        assert code_of(call, **target, IfMatch=weak) == "PreconditionFailed"
+    assert code_of(s3.get_object, **target, IfNoneMatch=weak) == "304"
 
 
 @pytest.mark.parametrize(

@@ -40,9 +40,9 @@ VERSIONS = sorted([
 @pytest.fixture
 def served() -> Iterator[Served]:
     """A gateway at level 3 with the bucket as that release wrote it."""
-    with serve(level=3) as found:
-        found.do(write_old_bucket, found)
-        yield found
+    with serve(level=3) as running:
+        running.do(write_old_bucket, running)
+        yield running
 
 
 async def write_old_bucket(served: Served) -> None:
@@ -53,19 +53,19 @@ async def write_old_bucket(served: Served) -> None:
         parts = path.split("/")
         for depth in range(1, len(parts)):
             directory = "/".join([BUCKET, *parts[:depth]])
-            made = await files.make_directories(directory, 0o711 if path[0] == "." else 0o755)
-            await files.setxattr(made.ino, b"user.s3.folder", b"1")
+            created = await files.make_directories(directory, 0o711 if path[0] == "." else 0o755)
+            await files.setxattr(created.ino, b"user.s3.folder", b"1")
         body = path.encode()
         attr = await files.write_file(f"/{BUCKET}/{path}", body, sync=True)
         notes = {"version": attr.data_version, "etag": hashlib.md5(body).hexdigest(), "id": version}
         notes["deleted"] = version == "e4"
         await files.setxattr(attr.ino, b"user.s3", json.dumps(notes).encode())
     record = b'{"key":"d%2Fbig","user":"root","notes":{"type":"text/x"}}'
-    await files.setxattr(made.ino, b"user.s3.upload", record)
+    await files.setxattr(created.ino, b"user.s3.upload", record)
     await files.sync()
 
 
-def test_it_is_migrated_at_level_4_and_only_closed_before(served: Served) -> None:
+def test_a_legacy_bucket_is_migrated_at_level_4_and_only_protected_before(served: Served) -> None:
     s3, mount = served.client(), Mount(served, BUCKET)
     assert versions_of(s3, BUCKET) == VERSIONS
     before = contents(s3, BUCKET)
@@ -85,7 +85,7 @@ def test_it_is_migrated_at_level_4_and_only_closed_before(served: Served) -> Non
     assert keys_of(s3, BUCKET) == ["/lead", "gone/f"]
 
 
-def test_requests_go_on_while_migrating_gateways_die(served: Served, monkeypatch) -> None:
+def test_requests_succeed_while_migrating_gateways_crash(served: Served, monkeypatch) -> None:
     s3, files = served.client(), served.gateway.expiry._files
     served.raise_level(4)
     new = s3.put_object(Bucket=BUCKET, Key="d/f", Body=b"new")["VersionId"]

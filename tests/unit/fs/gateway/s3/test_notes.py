@@ -1,4 +1,4 @@
-"""What is noted of an object fits into its attribute, however many parts it has."""
+"""Tests that S3 object metadata fits its extended attribute for any number of parts."""
 
 import base64
 import json
@@ -21,35 +21,35 @@ def file_of(size: int) -> Attr:
 
 @pytest.mark.parametrize("longest", [8 * MIB, 5120 * MIB])
 def test_the_lengths_of_all_parts_are_kept(longest: int) -> None:
-    chance = random.Random(1)
-    parts = [chance.randint(8 * MIB, longest) for _ in range(PARTS_MAX)]
+    rng = random.Random(1)
+    parts = [rng.randint(8 * MIB, longest) for _ in range(PARTS_MAX)]
     file = file_of(sum(parts))
     notes = Notes(version=file.data_version, etag="e-10000", parts=parts, meta={"m": "x" * 2048})
     assert len(notes.encoded()) <= VALUE_BYTES_MAX
     assert notes_of(file, notes.encoded()) == notes
 
 
-def test_checksums_of_parts_give_way_to_their_lengths() -> None:
+def test_part_checksums_are_dropped_before_part_lengths() -> None:
     parts = [8 * MIB] * 8000
     notes = Notes(parts=parts, part_sums={"crc32": ["AAAAAA=="] * len(parts)})
     assert json.loads(notes.encoded()) == {"parts": parts}
 
 
-def test_checksums_of_other_parts_do_not_count() -> None:
+def test_checksums_that_do_not_match_the_part_count_are_ignored() -> None:
     file = file_of(9)
     notes = Notes(version=file.data_version, etag="e", parts=[4, 5], part_sums={"crc32": ["A"]})
     assert notes_of(file, notes.encoded()).part_sums == {}
 
 
-def test_what_fits_is_written_as_earlier_releases_read_it() -> None:
+def test_small_metadata_keeps_the_format_of_earlier_releases() -> None:
     parts = [8 * MIB] * 8000
     assert json.loads(Notes(parts=parts).encoded()) == {"parts": parts}
 
 
 @pytest.mark.parametrize("packed", [b"no zlib", zlib.compress(b"\1" * 10 * MIB)], ids=len)
-def test_impossible_parts_do_not_count(packed: bytes) -> None:
+def test_invalid_packed_parts_are_ignored(packed: bytes) -> None:
     file = file_of(9)
-    said = {"version": file.data_version, "etag": "e"}
-    said["packed_parts"] = base64.b64encode(packed).decode()
-    notes = notes_of(file, json.dumps(said).encode())
+    record = {"version": file.data_version, "etag": "e"}
+    record["packed_parts"] = base64.b64encode(packed).decode()
+    notes = notes_of(file, json.dumps(record).encode())
     assert (notes.parts, notes.etag) == ([], f"{5:032x}-{file.data_version}")

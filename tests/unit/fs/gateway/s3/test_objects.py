@@ -1,4 +1,4 @@
-"""Objects through boto3, and the same files as a mount has them."""
+"""Tests of S3 objects through boto3, and of the same files through a mount."""
 
 import hashlib
 from datetime import timedelta
@@ -22,7 +22,7 @@ def keys_of(s3, bucket, **more):
 
 
 @pytest.mark.parametrize("size", [0, 1, 5000, 1 << 20, (3 << 20) + 17])
-def test_what_is_put_is_a_file_and_comes_back(s3, served, bucket, size):
+def test_an_object_round_trips_and_is_a_file(s3, served, bucket, size):
     body = bytes(range(251)) * (size // 251 + 1)
     body = body[:size]
     put = s3.put_object(
@@ -63,14 +63,14 @@ def test_strange_keys(s3, bucket):
     for key in STRANGE:
         assert s3.get_object(Bucket=bucket, Key=key)["Body"].read() == key.encode()
     assert keys_of(s3, bucket) == sorted(STRANGE, key=str.encode)
-    wanted = [{"Key": key} for key in STRANGE if key != "\u0001"]  # no XML can say that one
+    wanted = [{"Key": key} for key in STRANGE if key != "\u0001"]  # not representable in XML
     assert not s3.delete_objects(Bucket=bucket, Delete={"Objects": wanted}).get("Errors")
     s3.delete_object(Bucket=bucket, Key="\u0001")
     assert keys_of(s3, bucket) == []
     s3.delete_bucket(Bucket=bucket)
 
 
-def test_a_key_may_be_an_object_and_the_begin_of_others(s3, bucket):
+def test_a_key_can_be_both_an_object_and_a_prefix(s3, bucket):
     keys = ["a", "a/b", "a/b/c", "b/c", "b"]
     for key in keys:
         s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
@@ -82,7 +82,7 @@ def test_a_key_may_be_an_object_and_the_begin_of_others(s3, bucket):
     s3.delete_bucket(Bucket=bucket)
 
 
-def test_directories_go_with_the_last_key_unless_somebody_made_them(s3, served, bucket):
+def test_only_gateway_created_directories_are_removed_with_their_last_key(s3, served, bucket):
     served.do(served.files.make_directories, f"/{bucket}/made")
     for key in ("made/x", "not/x"):
         s3.put_object(Bucket=bucket, Key=key, Body=b"")
@@ -107,52 +107,52 @@ def test_ranges(s3, bucket):
     assert code_of(s3.get_object, Bucket=bucket, Key="r", Range="bytes=2560000-") == "InvalidRange"
 
 
-def test_the_rest_of_a_download_is_of_the_same_object(s3, served, bucket):
-    here = {"Bucket": bucket, "Key": "r"}
-    before = s3.put_object(**here, Body=b"before")["ETag"]
-    url = s3.generate_presigned_url("get_object", here)
+def test_if_range_resumes_only_the_same_object(s3, served, bucket):
+    target = {"Bucket": bucket, "Key": "r"}
+    before = s3.put_object(**target, Body=b"before")["ETag"]
+    url = s3.generate_presigned_url("get_object", target)
     headers = {"Range": "bytes=2-", "If-Range": before}
     assert ask(url, headers=headers)[:2] == (206, b"fore")
     modified = ask(url)[2]["last-modified"]
     assert ask(url, headers={**headers, "If-Range": modified})[:2] == (206, b"fore")
-    s3.put_object(**here, Body=b"after")
+    s3.put_object(**target, Body=b"after")
     assert ask(url, headers=headers)[:2] == (200, b"after")
 
 
-def test_a_listing_tells_the_time_that_the_object_tells(s3, bucket):
-    """Else `aws s3 sync --exact-timestamps` would copy it again and again."""
-    here = {"Bucket": bucket, "Key": "t"}
-    s3.put_object(**here, Body=b"")
+def test_listing_and_head_report_the_same_modification_time(s3, bucket):
+    """Otherwise `aws s3 sync --exact-timestamps` would copy the object on every run."""
+    target = {"Bucket": bucket, "Key": "t"}
+    s3.put_object(**target, Body=b"")
     listed = s3.list_objects_v2(Bucket=bucket)["Contents"][0]["LastModified"]
-    assert listed == s3.head_object(**here)["LastModified"]
+    assert listed == s3.head_object(**target)["LastModified"]
 
 
-def test_an_object_that_lies_aside_is_met_by_who_replaces_it(s3, bucket):
+def test_a_conditional_put_sees_a_hidden_object(s3, bucket):
     s3.put_object(Bucket=bucket, Key="a", Body=b"")
-    here = {"Bucket": bucket, "Key": "a/b"}
-    etag = s3.put_object(**here, Body=b"aside")["ETag"]
+    target = {"Bucket": bucket, "Key": "a/b"}
+    etag = s3.put_object(**target, Body=b"aside")["ETag"]
     s3.delete_object(Bucket=bucket, Key="a")
-    assert code_of(s3.put_object, **here, Body=b"x", IfNoneMatch="*") == "PreconditionFailed"
-    s3.put_object(**here, Body=b"next", IfMatch=etag)
-    assert s3.get_object(**here)["Body"].read() == b"next"
-    s3.delete_object(**here)
+    assert code_of(s3.put_object, **target, Body=b"x", IfNoneMatch="*") == "PreconditionFailed"
+    s3.put_object(**target, Body=b"next", IfMatch=etag)
+    assert s3.get_object(**target)["Body"].read() == b"next"
+    s3.delete_object(**target)
     assert keys_of(s3, bucket) == []
 
 
 def test_conditions(s3, bucket):
     etag = s3.put_object(Bucket=bucket, Key="c", Body=b"1", IfNoneMatch="*")["ETag"]
-    here = {"Bucket": bucket, "Key": "c"}
-    assert code_of(s3.put_object, **here, Body=b"2", IfNoneMatch="*") == "PreconditionFailed"
-    assert code_of(s3.put_object, **here, Body=b"2", IfMatch='"no"') == "PreconditionFailed"
+    target = {"Bucket": bucket, "Key": "c"}
+    assert code_of(s3.put_object, **target, Body=b"2", IfNoneMatch="*") == "PreconditionFailed"
+    assert code_of(s3.put_object, **target, Body=b"2", IfMatch='"no"') == "PreconditionFailed"
     assert code_of(s3.put_object, Bucket=bucket, Key="d", Body=b"", IfMatch=etag) == "NoSuchKey"
-    assert code_of(s3.get_object, **here, IfMatch='"no"') == "PreconditionFailed"
-    assert code_of(s3.get_object, **here, IfNoneMatch=etag) == "304"
-    s3.put_object(**here, Body=b"2", IfMatch=etag)
-    assert s3.get_object(**here)["Body"].read() == b"2"
+    assert code_of(s3.get_object, **target, IfMatch='"no"') == "PreconditionFailed"
+    assert code_of(s3.get_object, **target, IfNoneMatch=etag) == "304"
+    s3.put_object(**target, Body=b"2", IfMatch=etag)
+    assert s3.get_object(**target)["Body"].read() == b"2"
 
 
 @pytest.mark.parametrize("size", [10, 3 << 20])
-def test_copies_take_what_is_known_along(s3, bucket, size):
+def test_a_copy_keeps_metadata_and_etag(s3, bucket, size):
     put = s3.put_object(Bucket=bucket, Key="a", Body=b"x" * size, Metadata={"m": "1"})
     source = {"Bucket": bucket, "Key": "a"}
     done = s3.copy_object(Bucket=bucket, Key="b/c d", CopySource=source)["CopyObjectResult"]
@@ -164,7 +164,7 @@ def test_copies_take_what_is_known_along(s3, bucket, size):
     assert s3.head_object(**source)["Metadata"] == {"m": "2"}
 
 
-def test_a_user_gets_what_the_files_modes_give(s3, served, bucket):
+def test_file_modes_control_s3_access(s3, served, bucket):
     ann = served.client(ANN)
     assert code_of(ann.put_object, Bucket=bucket, Key="a", Body=b"") == "AccessDenied"
     s3.put_object(Bucket=bucket, Key="a", Body=b"for all")
@@ -193,19 +193,19 @@ def test_a_user_gets_what_the_files_modes_give(s3, served, bucket):
     assert code_of(ann.get_object, Bucket=bucket, Key="a") == "AccessDenied"
 
 
-def test_an_object_goes_only_if_it_is_what_was_meant(s3, bucket):
-    here = {"Bucket": bucket, "Key": "a"}
-    old = s3.put_object(**here, Body=b"old")["ETag"]
-    new = s3.put_object(**here, Body=b"newer")["ETag"]
-    changed = s3.head_object(**here)["LastModified"]
+def test_conditional_delete(s3, bucket):
+    target = {"Bucket": bucket, "Key": "a"}
+    old = s3.put_object(**target, Body=b"old")["ETag"]
+    new = s3.put_object(**target, Body=b"newer")["ETag"]
+    changed = s3.head_object(**target)["LastModified"]
     for wrong in (
         {"IfMatch": old}, {"IfMatchSize": 3},
         {"IfMatchLastModifiedTime": changed - timedelta(hours=1)},
     ):  # fmt: skip
-        assert code_of(s3.delete_object, **here, **wrong) == "PreconditionFailed", wrong
-    ends = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a", "ETag": old}]})
-    assert [end["Code"] for end in ends["Errors"]] == ["PreconditionFailed"]
+        assert code_of(s3.delete_object, **target, **wrong) == "PreconditionFailed", wrong
+    result = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a", "ETag": old}]})
+    assert [error["Code"] for error in result["Errors"]] == ["PreconditionFailed"]
     right = {"IfMatch": new, "IfMatchSize": 5, "IfMatchLastModifiedTime": changed}
     for _ in "once", "and when it is gone":
-        s3.delete_object(**here, **right)
+        s3.delete_object(**target, **right)
     assert keys_of(s3, bucket) == []

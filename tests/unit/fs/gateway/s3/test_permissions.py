@@ -40,28 +40,28 @@ def bob(served):
 @pytest.fixture
 def mount(served, bucket) -> Mount:
     """Root's view of a bucket that belongs to Ann."""
-    found = Mount(served, bucket)
-    found.chown("", ANN)
-    found.chmod("", 0o755)
-    return found
+    view = Mount(served, bucket)
+    view.chown("", ANN)
+    view.chmod("", 0o755)
+    return view
 
 
 def prefixes_of(s3, bucket: str) -> list[str]:
     listed = s3.list_objects_v2(Bucket=bucket, Delimiter="/")
-    return [one["Prefix"] for one in listed.get("CommonPrefixes", [])]
+    return [item["Prefix"] for item in listed.get("CommonPrefixes", [])]
 
 
-def test_a_closed_directory_closes_its_hidden_state(served, bucket, mount, ann, bob) -> None:
+def test_a_private_directory_protects_its_hidden_state(served, bucket, mount, ann, bob) -> None:
     Mount(served, bucket, ANN).mkdir("priv", 0o700)
     keep(ann, bucket)
     ann.put_object(Bucket=bucket, Key="z")
     for key in ("priv/plain", *HIDDEN):
-        here = {"Bucket": bucket, "Key": key}
-        old = ann.put_object(**here, Body=b"1")["VersionId"]
-        ann.put_object(**here, Body=b"2")
-        assert code_of(bob.get_object, **here) == DENIED
-        assert code_of(bob.get_object, **here, VersionId=old) == DENIED
-        assert body_of(ann, **here, VersionId=old) == b"1"
+        target = {"Bucket": bucket, "Key": key}
+        old = ann.put_object(**target, Body=b"1")["VersionId"]
+        ann.put_object(**target, Body=b"2")
+        assert code_of(bob.get_object, **target) == DENIED
+        assert code_of(bob.get_object, **target, VersionId=old) == DENIED
+        assert body_of(ann, **target, VersionId=old) == b"1"
     upload = begin(ann, bucket, "priv/big")
     assert code_of(bob.list_parts, **upload) == DENIED
     assert "Uploads" not in bob.list_multipart_uploads(Bucket=bucket)
@@ -75,42 +75,42 @@ def test_a_closed_directory_closes_its_hidden_state(served, bucket, mount, ann, 
     assert code_of(bob.get_bucket_versioning, Bucket=bucket) == DENIED
 
 
-def test_a_closed_file_closes_its_history_and_its_digest(bucket, mount, ann, bob) -> None:
-    here = {"Bucket": bucket, "Key": "f"}
+def test_a_private_file_protects_its_versions_and_etag(bucket, mount, ann, bob) -> None:
+    target = {"Bucket": bucket, "Key": "f"}
     keep(ann, bucket)
-    puts = [ann.put_object(**here, Body=body) for body in (b"1", b"2")]
-    old = {**here, "VersionId": puts[0]["VersionId"]}
+    puts = [ann.put_object(**target, Body=body) for body in (b"1", b"2")]
+    old = {**target, "VersionId": puts[0]["VersionId"]}
     assert body_of(bob, **old) == b"1"
     mount.chmod("f", 0o600)
-    assert code_of(bob.head_object, **here) == "403"
-    shown = bob.list_objects(Bucket=bucket)["Contents"]
-    shown += bob.list_object_versions(Bucket=bucket)["Versions"]
-    assert len(shown) == 3
-    assert {one["ETag"] for one in shown}.isdisjoint(put["ETag"] for put in puts)
+    assert code_of(bob.head_object, **target) == "403"
+    listed = bob.list_objects(Bucket=bucket)["Contents"]
+    listed += bob.list_object_versions(Bucket=bucket)["Versions"]
+    assert len(listed) == 3
+    assert {item["ETag"] for item in listed}.isdisjoint(put["ETag"] for put in puts)
     assert code_of(bob.get_object, **old) == DENIED
-    ann.delete_object(**here)
+    ann.delete_object(**target)
     assert code_of(bob.get_object, **old) == DENIED
 
 
 @pytest.mark.parametrize("key", ["f", "/odd", "d/f"])
 def test_a_sticky_bucket_protects_versions_and_uploads(s3, served, bucket, ann, bob, key) -> None:
-    here = {"Bucket": bucket, "Key": key}
+    target = {"Bucket": bucket, "Key": key}
     Mount(served, bucket).chmod("", 0o1777)
-    null = {**here, "VersionId": "null"}
-    ann.put_object(**here, Body=b"null")
+    null = {**target, "VersionId": "null"}
+    ann.put_object(**target, Body=b"null")
     keep(s3, bucket)
-    ann.put_object(**here, Body=b"1")
+    ann.put_object(**target, Body=b"1")
     upload = begin(ann, bucket, key)
     before_bob = versions_of(s3, bucket)
     keep(s3, bucket, "Suspended")
     for request, where in (
-        (bob.put_object, here), (bob.delete_object, here), (bob.delete_object, null),
+        (bob.put_object, target), (bob.delete_object, target), (bob.delete_object, null),
         (bob.abort_multipart_upload, upload), (bob.upload_part, {**upload, "PartNumber": 1}),
     ):  # fmt: skip
         assert code_of(request, **where) == DENIED, where
     assert versions_of(s3, bucket) == before_bob
     keep(s3, bucket)
-    ann.delete_object(**here)
+    ann.delete_object(**target)
     if key == "d/f" and "d" not in Mount(served, bucket).names():
         Mount(served, bucket, BOB).mkdir("d")
     assert code_of(bob.delete_object, **null) == DENIED
@@ -197,7 +197,7 @@ def test_age_counts_from_arrival_not_from_mtime(s3, served, bucket, mount) -> No
 def test_a_replaced_file_keeps_owner_and_acl(s3, served, bucket, mount, bob, size) -> None:
     Mount(served, bucket, ANN).write("f", b"one", 0o600)
     entries = ((1, 6, -1), (2, 4, BOB.uid), (4, 0, -1), (16, 4, -1), (32, 0, -1))
-    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *one) for one in entries)
+    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *item) for item in entries)
     mount.call("setxattr", mount.stat("f").ino, acl.ACCESS, value)
     old = mount.stat("f")
     s3.put_object(Bucket=bucket, Key="f", Body=bytes(size))
@@ -205,7 +205,7 @@ def test_a_replaced_file_keeps_owner_and_acl(s3, served, bucket, mount, bob, siz
     assert (new.uid, new.gid, new.mode, new.acl) == (old.uid, old.gid, old.mode, old.acl)
     mount.chmod("", 0o777)
     bob.put_object(Bucket=bucket, Key="f", Body=bytes(size))
-    assert mount.stat("f").uid == BOB.uid, "he may replace the file, but not write it"
+    assert mount.stat("f").uid == BOB.uid, "Bob may replace the file, but not write to it"
 
 
 def test_a_directory_whose_mode_was_changed_outlasts_its_keys(s3, bucket, mount) -> None:

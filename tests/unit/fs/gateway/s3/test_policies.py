@@ -1,4 +1,4 @@
-"""Bucket policies: whom they let in, whom they keep out, and that none is passed over."""
+"""Tests that bucket policies allow and deny the right requests and are never ignored."""
 
 import json
 from typing import Any
@@ -12,12 +12,12 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 Rule = dict[str, Any]
 
 
-def statement(bucket, effect, who, action, rest="/*"):
+def statement(bucket, effect, principal, action, rest="/*"):
     resource = f"arn:aws:s3:::{bucket}{rest}"
-    return {"Effect": effect, "Principal": who, "Action": action, "Resource": resource}
+    return {"Effect": effect, "Principal": principal, "Action": action, "Resource": resource}
 
 
-def test_a_policy_lets_strangers_in_and_keeps_users_out(s3, served, bucket):
+def test_a_policy_can_allow_anonymous_access_and_deny_a_user(s3, served, bucket):
     ann = served.client(ANN)
     for key in ("open/a", "closed/a"):
         s3.put_object(Bucket=bucket, Key=key, Body=b"x")
@@ -40,7 +40,7 @@ def test_a_policy_lets_strangers_in_and_keeps_users_out(s3, served, bucket):
     assert ask(f"{served.url}/{bucket}/open/a")[0] == 403
 
 
-def test_a_policy_counts_for_each_of_many_keys(served: Served, bucket: str) -> None:
+def test_a_policy_applies_to_each_key_of_delete_objects(served: Served, bucket: str) -> None:
     s3 = served.client()
     for key in ("kept/a", "free/a"):
         s3.put_object(Bucket=bucket, Key=key, Body=b"x")
@@ -48,11 +48,13 @@ def test_a_policy_counts_for_each_of_many_keys(served: Served, bucket: str) -> N
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": rule}))
     wanted = {"Objects": [{"Key": "kept/a"}, {"Key": "free/a"}]}
     done = s3.delete_objects(Bucket=bucket, Delete=wanted)
-    assert [(one["Key"], one["Code"]) for one in done["Errors"]] == [("kept/a", "AccessDenied")]
+    assert [(error["Key"], error["Code"]) for error in done["Errors"]] == [
+        ("kept/a", "AccessDenied")
+    ]
     assert keys_of(s3, bucket) == ["kept/a"]
 
 
-def test_a_policy_keeps_versions(served: Served, bucket: str) -> None:
+def test_a_policy_can_protect_versions(served: Served, bucket: str) -> None:
     s3 = served.client()
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     old = {"Key": "a", "VersionId": s3.put_object(Bucket=bucket, Key="a")["VersionId"]}
@@ -65,7 +67,7 @@ def test_a_policy_keeps_versions(served: Served, bucket: str) -> None:
     source = {"Bucket": bucket, **old}
     assert code_of(s3.copy_object, Bucket=bucket, Key="b", CopySource=source) == "AccessDenied"
     done = s3.delete_objects(Bucket=bucket, Delete={"Objects": [old]})
-    assert [one["Code"] for one in done["Errors"]] == ["AccessDenied"]
+    assert [error["Code"] for error in done["Errors"]] == ["AccessDenied"]
     assert len(s3.list_object_versions(Bucket=bucket)["Versions"]) == 1
 
 
@@ -79,7 +81,7 @@ def test_a_policy_keeps_versions(served: Served, bucket: str) -> None:
         '{"Statement": [{"Effect": "Allow", "Principal": "*"}]}',
     ],
 )
-def test_what_is_no_policy_is_refused(s3, bucket, policy):
+def test_a_malformed_policy_is_refused(s3, bucket, policy):
     assert code_of(s3.put_bucket_policy, Bucket=bucket, Policy=policy) == "MalformedPolicy"
     for condition in (
         5, {"Bool": 5}, {"StringSounds": {"aws:Referer": "a"}}, {"Bool": {"aws:Moon": True}},
@@ -122,7 +124,7 @@ def put_policy(served: Served, bucket: str, *rules: Rule, version: str = "2012-1
 
 
 def all_but(bucket: str, action: str, rest: str) -> Rule:
-    """Deny everybody an action but on some keys."""
+    """Return a statement that denies an action to all users, except on some keys."""
     rule = statement(bucket, "Deny", "*", action, rest)
     rule["NotResource"] = rule.pop("Resource")
     return rule
@@ -149,13 +151,13 @@ def test_variables_in_resources(
         s3.put_object(Bucket=bucket, Key=key)
 
     def refused() -> set[str]:
-        found = set()
+        refused_keys = set()
         for key in keys:
             try:
                 ann.get_object(Bucket=bucket, Key=key)
             except ann.exceptions.ClientError:
-                found.add(key)
-        return found
+                refused_keys.add(key)
+        return refused_keys
 
     put_policy(served, bucket, statement(bucket, "Deny", "*", "s3:GetObject", f"/{pattern}"))
     assert refused() == denied
@@ -188,7 +190,7 @@ def test_variables_in_conditions(served: Served, bucket: str, operator: str, val
     ("variable", "opened"),
     [("${aws:username}", []), ("${aws:username, 'a'}", ["a"]), ("${aws:username, '*'}", ["*"])],
 )
-def test_a_stranger_has_no_name(
+def test_the_username_variable_is_unset_for_anonymous_requests(
     served: Served, bucket: str, variable: str, opened: list[str]
 ) -> None:
     put_policy(served, bucket, statement(bucket, "Allow", "*", "s3:GetObject", f"/{variable}*"))
@@ -196,7 +198,7 @@ def test_a_stranger_has_no_name(
 
 
 @pytest.mark.parametrize("variable", ["${aws:userid}", "${}", "${aws:username", "${s3:prefix}"])
-def test_variables_that_stand_for_nothing_here_are_refused_but_open_when_stored(
+def test_unknown_variables_are_refused_in_new_policies_but_tolerated_in_stored_ones(
     served: Served, bucket: str, variable: str
 ) -> None:
     s3 = served.client()
@@ -211,7 +213,7 @@ def test_variables_that_stand_for_nothing_here_are_refused_but_open_when_stored(
         assert code_of(s3.get_object, Bucket=bucket, Key="a") == "NoSuchKey"
 
 
-def test_strangers_get_older_versions_only_where_that_is_said(served: Served, bucket: str) -> None:
+def test_anonymous_version_reads_need_get_object_version(served: Served, bucket: str) -> None:
     s3 = served.client()
     s3.put_object(Bucket=bucket, Key="a", Body=b"withdrawn")
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
@@ -224,17 +226,17 @@ def test_strangers_get_older_versions_only_where_that_is_said(served: Served, bu
     assert ask(f"{url}?versionId=null")[:2] == (200, b"withdrawn")
 
 
-def test_what_is_denied_is_not_done_by_another_operation(served: Served, bucket: str) -> None:
-    s3, here = served.client(), {"Bucket": bucket, "Key": "a"}
+def test_a_deny_also_covers_implied_actions(served: Served, bucket: str) -> None:
+    s3, target = served.client(), {"Bucket": bucket, "Key": "a"}
     denied = ["s3:GetObject", "s3:PutObjectTagging"]
     put_policy(served, bucket, statement(bucket, "Deny", "*", denied))
-    s3.put_object(**here)
-    assert code_of(s3.get_object_attributes, **here, ObjectAttributes=["ETag"]) == "AccessDenied"
+    s3.put_object(**target)
+    assert code_of(s3.get_object_attributes, **target, ObjectAttributes=["ETag"]) == "AccessDenied"
     for call in (s3.put_object, s3.create_multipart_upload):
-        assert code_of(call, **here, Tagging="a=b") == "AccessDenied"
+        assert code_of(call, **target, Tagging="a=b") == "AccessDenied"
 
 
-def test_many_keys_go_where_each_may(served: Served, bucket: str) -> None:
+def test_delete_objects_deletes_only_the_allowed_keys(served: Served, bucket: str) -> None:
     s3 = served.client()
     for key in ("kept/a", "free/a"):
         s3.put_object(Bucket=bucket, Key=key)
@@ -243,11 +245,15 @@ def test_many_keys_go_where_each_may(served: Served, bucket: str) -> None:
     assert keys_of(s3, bucket) == ["kept/a"]
 
 
-def test_a_renamed_bucket_is_shut_until_its_policy_is_mended(served: Served, bucket: str) -> None:
+def test_a_renamed_bucket_is_blocked_until_its_policy_is_replaced(
+    served: Served, bucket: str
+) -> None:
     s3, ann, new = served.client(), served.client(ANN), f"{bucket}-renamed"
     put_policy(served, bucket, statement(bucket, "Deny", "*", "s3:GetObject"))
     served.do(served.files.rename, ROOT_INO, bucket.encode(), ROOT_INO, new.encode())
-    with pytest.raises(s3.exceptions.ClientError, match=r"AccessDenied.*put another"):
+    with pytest.raises(
+        s3.exceptions.ClientError, match=r"AccessDenied.*replace or delete the policy"
+    ):
         s3.get_object(Bucket=new, Key="a")
     assert ask(f"{served.url}/{new}?policy")[0] == 403
     assert code_of(ann.delete_bucket_policy, Bucket=new) == "AccessDenied"
@@ -256,7 +262,7 @@ def test_a_renamed_bucket_is_shut_until_its_policy_is_mended(served: Served, buc
     assert keys_of(s3, new) == []
 
 
-def test_an_owner_who_is_shut_out_is_told_the_way_back(served: Served, bucket: str) -> None:
+def test_a_locked_out_owner_gets_recovery_instructions(served: Served, bucket: str) -> None:
     s3 = served.client()
     put_policy(served, bucket, statement(bucket, "Deny", "*", "s3:*", ""))
     with pytest.raises(s3.exceptions.ClientError, match=r"setfattr -x trusted\.s3\.policy"):
@@ -275,7 +281,7 @@ def test_an_owner_who_is_shut_out_is_told_the_way_back(served: Served, bucket: s
         ("NotIpAddress", "10.0.0.0/8", True),
     ],
 )
-def test_what_is_open_to_some_networks_is_not_public(
+def test_a_policy_limited_to_small_networks_is_not_public(
     served: Served, bucket: str, operator: str, networks: list[str] | str, *, public: bool
 ) -> None:
     rule = statement(bucket, "Allow", "*", "s3:GetObject")

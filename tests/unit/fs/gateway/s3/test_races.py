@@ -1,4 +1,4 @@
-"""Requests that meet at one key: none takes another's object, or misses one that is there."""
+"""Tests that concurrent S3 requests on one key never lose or miss an object."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from tests.unit.fs.gateway.s3.test_versions import keep, versions_of
 
 pytestmark = BOTH_LAYOUTS
 STEPS_BACK = pytest.mark.parametrize("step", ["link", "rename"])
-"""By which an older version replaces the object."""
+"""The file operations by which a previous version replaces the current one."""
 
 
 @contextmanager
 def before(served: Served, operation: str, other: Callable[[], object]) -> Iterator[None]:
-    """Let another request run to its end right before the gateway's next such operation."""
+    """Run another request to completion just before the gateway's next `operation` call."""
     files, others = served.gateway.expiry._files, [other]
     plain = getattr(files, operation)
 
@@ -53,13 +53,15 @@ def here(bucket: str) -> dict[str, str]:
 
 @pytest.fixture
 def three(s3: Any, here: dict[str, str]) -> list[str]:
-    """Ids of the versions of an object, whose bytes are their numbers."""
+    """The ids of three versions of one object, whose contents are 0, 1 and 2."""
     keep(s3, here["Bucket"])
     return [s3.put_object(**here, Body=b"%d" % n)["VersionId"] for n in range(3)]
 
 
 @STEPS_BACK
-def test_the_object_is_there_while_its_newest_version_goes(s3, served, here, three, step) -> None:
+def test_a_key_stays_readable_while_its_current_version_is_deleted(
+    s3, served, here, three, step
+) -> None:
     seen = []
     with before(served, step, lambda: seen.append(body_of(s3, **here))):
         s3.delete_object(**here, VersionId=three[2])
@@ -67,7 +69,7 @@ def test_the_object_is_there_while_its_newest_version_goes(s3, served, here, thr
 
 
 @STEPS_BACK
-def test_a_version_that_is_removed_twice_takes_no_other_along(s3, served, here, three, step):
+def test_deleting_a_version_twice_deletes_no_other(s3, served, here, three, step):
     with before(served, step, lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"1"
@@ -90,14 +92,14 @@ def test_the_removal_of_the_only_version_spares_a_new_one(s3, served, here, twic
     assert versions_of(s3, here["Bucket"]) == [("d/k", new[0], True, False)]
 
 
-def test_a_version_that_comes_back_meanwhile_is_removed(s3, served, here, three) -> None:
+def test_a_version_restored_concurrently_is_still_deleted(s3, served, here, three) -> None:
     with before(served, "unlink", lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.delete_object(**here, VersionId=three[1])
     assert versions_of(s3, here["Bucket"]) == [("d/k", three[0], True, False)]
 
 
 @STEPS_BACK
-def test_the_next_version_comes_back_if_the_newest_goes_meanwhile(s3, served, here, three, step):
+def test_the_next_version_is_restored_if_the_predecessor_is_deleted(s3, served, here, three, step):
     with before(served, step, lambda: s3.delete_object(**here, VersionId=three[1])):
         s3.delete_object(**here, VersionId=three[2])
     assert body_of(s3, **here) == b"0"
@@ -120,14 +122,16 @@ def test_a_version_that_is_put_during_a_removal_is_kept(s3, served, here) -> Non
     assert not keys_of(s3, here["Bucket"])
 
 
-def test_an_object_is_put_though_the_one_to_be_kept_goes_meanwhile(s3, served, here, three) -> None:
+def test_a_put_succeeds_if_the_replaced_version_is_deleted_meanwhile(
+    s3, served, here, three
+) -> None:
     with before(served, "link", lambda: s3.delete_object(**here, VersionId=three[2])):
         s3.put_object(**here, Body=b"new")
     assert body_of(s3, **here) == b"new"
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
 
 
-def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three) -> None:
+def test_no_version_is_restored_just_before_a_delete_marker(s3, served, here, three) -> None:
     with before(served, "create_file", lambda: s3.delete_object(**here, VersionId=three[0])):
         s3.delete_object(**here)
     assert not keys_of(s3, here["Bucket"])
@@ -135,14 +139,14 @@ def test_a_version_does_not_come_back_before_the_marker(s3, served, here, three)
 
 
 @STEPS_BACK
-def test_a_version_does_not_come_back_behind_the_marker(s3, served, here, three, step) -> None:
+def test_no_version_is_restored_after_a_delete_marker(s3, served, here, three, step) -> None:
     with before(served, step, lambda: s3.delete_object(**here)):
         s3.delete_object(**here, VersionId=three[2])
     assert not keys_of(s3, here["Bucket"])
     assert body_of(s3, **here, VersionId=three[1]) == b"1"
 
 
-def test_a_version_that_went_and_came_back_is_kept_by_a_late_put(s3, served, here, three) -> None:
+def test_a_late_put_preserves_a_deleted_and_restored_version(s3, served, here, three) -> None:
     def there_and_back() -> None:
         s3.delete_object(**here, VersionId=s3.delete_object(**here)["VersionId"])
 
@@ -151,7 +155,7 @@ def test_a_version_that_went_and_came_back_is_kept_by_a_late_put(s3, served, her
     assert body_of(s3, **here, VersionId=three[2]) == b"2"
 
 
-def test_the_object_is_no_older_version_though_it_was_one(s3, served, here, three) -> None:
+def test_a_restored_version_is_no_longer_noncurrent(s3, served, here, three) -> None:
     s3.delete_object(**here, VersionId=three[2])
     assert [version for _, version, *_ in versions_of(s3, here["Bucket"])] == three[1::-1]
     rule = {"Prefix": "", "Status": "Enabled", "NoncurrentVersionExpiration": {"NoncurrentDays": 1}}
@@ -168,7 +172,9 @@ def test_the_object_is_no_older_version_though_it_was_one(s3, served, here, thre
     ("operation", "key", "size"),
     [("mkdir", "d/e/k", 0), ("create_file", "d/short", 0), ("create_unnamed", "d/long", 2 << 20)],
 )
-def test_the_way_to_a_key_is_made_again_when_it_goes(s3, served, here, operation, key, size):
+def test_concurrently_removed_parent_directories_are_recreated(
+    s3, served, here, operation, key, size
+):
     s3.put_object(**here)
     with before(served, operation, lambda: s3.delete_object(**here)):
         s3.put_object(Bucket=here["Bucket"], Key=key, Body=bytes(size))
@@ -176,7 +182,9 @@ def test_the_way_to_a_key_is_made_again_when_it_goes(s3, served, here, operation
 
 
 @pytest.mark.parametrize("step", ["mkdir", "setxattr", "rename"])
-def test_two_make_one_directory_and_it_is_no_object(s3, served, bucket, step) -> None:
+def test_a_concurrently_created_directory_never_appears_as_an_object(
+    s3, served, bucket, step
+) -> None:
     seen = []
 
     def other() -> None:
@@ -189,14 +197,14 @@ def test_two_make_one_directory_and_it_is_no_object(s3, served, bucket, step) ->
     assert served.do(served.files.walk, f"/{bucket}").size == 1
 
 
-def test_a_condition_holds_of_the_object_that_is_removed(s3, served, here) -> None:
+def test_a_delete_precondition_applies_to_the_object_actually_deleted(s3, served, here) -> None:
     etag = s3.put_object(**here, Body=b"old")["ETag"]
     with before(served, "unlink", lambda: s3.put_object(**here, Body=b"new")):
         assert code_of(s3.delete_object, **here, IfMatch=etag) == "PreconditionFailed"
     assert body_of(s3, **here) == b"new"
 
 
-def test_a_removal_spares_an_object_that_is_about_to_come(s3, served, here) -> None:
+def test_a_delete_spares_an_upload_in_the_same_directory(s3, served, here) -> None:
     def remove() -> None:
         s3.delete_object(**here)
         assert served.do(served.files.walk, f"/{here['Bucket']}/d").size == 1
@@ -219,20 +227,20 @@ def test_a_rule_spares_the_object_that_replaces_an_old_one(s3, served, here) -> 
     assert body_of(s3, **here) == b"new"
 
 
-def test_many_remove_all_versions_but_the_first_at_once(s3, bucket) -> None:
+def test_concurrent_deletes_of_all_but_the_first_version(s3, bucket) -> None:
     keep(s3, bucket)
-    made = [
+    created = [
         {"Key": key, "VersionId": s3.put_object(Bucket=bucket, Key=key, Body=b"")["VersionId"]}
         for _ in range(5)
         for key in "abc"
     ]
     with ThreadPoolExecutor(4) as pool:
         answers = pool.map(
-            lambda gone: s3.delete_objects(Bucket=bucket, Delete={"Objects": gone}),
-            [made[3:], made[:2:-1]] * 2,
+            lambda objects: s3.delete_objects(Bucket=bucket, Delete={"Objects": objects}),
+            [created[3:], created[:2:-1]] * 2,
         )
     assert [answer.get("Errors") for answer in answers] == [None] * 4
-    assert versions_of(s3, bucket) == [(*one.values(), True, False) for one in made[:3]]
+    assert versions_of(s3, bucket) == [(*entry.values(), True, False) for entry in created[:3]]
 
 
 @pytest.mark.parametrize("operation", ["find_xattr", "open"])
@@ -240,7 +248,7 @@ def test_many_remove_all_versions_but_the_first_at_once(s3, bucket) -> None:
 def test_an_object_that_is_replaced_is_never_absent(s3, served, here, operation, copies) -> None:
     def replace() -> None:
         s3.put_object(**here, Body=b"new")
-        raise FsError(errno.ENOENT)  # as the shard says once the old one is reclaimed
+        raise FsError(errno.ENOENT)  # the shard's error once the old inode is reclaimed
 
     s3.put_object(**here, Body=b"old")
     with before(served, operation, replace):
@@ -249,8 +257,8 @@ def test_an_object_that_is_replaced_is_never_absent(s3, served, here, operation,
         assert body_of(s3, Bucket=here["Bucket"], Key="copy" if copies else "d/k") == b"new"
 
 
-def test_a_listing_goes_on_behind_a_directory_that_went(s3, bucket, monkeypatch) -> None:
-    monkeypatch.setattr(order, "SMALL_NAMES", 0)  # its names are kept between pages
+def test_a_listing_continues_past_a_removed_directory(s3, bucket, monkeypatch) -> None:
+    monkeypatch.setattr(order, "SMALL_NAMES", 0)  # cache the names between pages
     for key in ("a", "b", "c/k", "d/k", "e"):
         s3.put_object(Bucket=bucket, Key=key)
     token = s3.list_objects_v2(Bucket=bucket, MaxKeys=1)["NextContinuationToken"]
@@ -258,4 +266,4 @@ def test_a_listing_goes_on_behind_a_directory_that_went(s3, bucket, monkeypatch)
     s3.delete_object(Bucket=bucket, Key="d/k")
     s3.put_object(Bucket=bucket, Key="d", Body=b"no directory")
     rest = s3.list_objects_v2(Bucket=bucket, ContinuationToken=token)["Contents"]
-    assert [one["Key"] for one in rest if one["Key"] != "d"] == ["b", "e"]
+    assert [entry["Key"] for entry in rest if entry["Key"] != "d"] == ["b", "e"]

@@ -1,4 +1,4 @@
-"""Who asks and how: signatures, clocks, bodies that are not what they say, long heads."""
+"""Tests of S3 authentication: signatures, clock skew, presigned URLs, anonymous access."""
 
 import datetime as dt
 import http.client
@@ -29,7 +29,7 @@ def test_wrong_keys_and_clocks(s3, served, bucket):
     assert (status, b"RequestTimeTooSkewed" in answer) == (403, True)
 
 
-def test_grants_hold_a_key_to_its_buckets(s3, served, bucket):
+def test_grants_restrict_a_key_to_its_buckets(s3, served, bucket):
     for name in ("shown", "inbox"):
         s3.create_bucket(Bucket=name)
     guest = served.client(GUEST)
@@ -47,57 +47,59 @@ def test_grants_hold_a_key_to_its_buckets(s3, served, bucket):
 
 
 @pytest.mark.parametrize("version", ["s3", "s3v4"])
-def test_presigned_addresses(s3, served, bucket, version):
+def test_presigned_urls(s3, served, bucket, version):
     client = served.client(signature_version=version)
     for key in ("a b+c/ü", "plain"):
-        here = {"Bucket": bucket, "Key": key}
-        assert ask(client.generate_presigned_url("put_object", here), "PUT", b"body")[0] == 200
-        url = client.generate_presigned_url("get_object", {**here, "ResponseContentType": "text/x"})
+        target = {"Bucket": bucket, "Key": key}
+        assert ask(client.generate_presigned_url("put_object", target), "PUT", b"body")[0] == 200
+        url = client.generate_presigned_url(
+            "get_object", {**target, "ResponseContentType": "text/x"}
+        )
         status, body, headers = ask(url)
         assert (status, body, headers["content-type"]) == (200, b"body", "text/x")
         assert ask(url.replace(bucket, f"{bucket}x"))[0] == 403
         assert ask(url, "DELETE")[0] == 403
-        over = re.sub(r"Expires=\d{5,}", "Expires=12345", url)
-        over = re.sub(r"Amz-Date=\d{4}", "Amz-Date=2020", over)
-        assert b"Request has expired" in ask(over)[1]
+        expired = re.sub(r"Expires=\d{5,}", "Expires=12345", url)
+        expired = re.sub(r"Amz-Date=\d{4}", "Amz-Date=2020", expired)
+        assert b"Request has expired" in ask(expired)[1]
 
 
-def test_metadata_travel_in_a_presigned_address(s3, served, bucket):
-    """So do other SDKs; one name may begin with another, and sorts before it."""
+def test_user_metadata_in_a_presigned_url(s3, served, bucket):
+    """Some SDKs put metadata in the query, where a name sorts before its extensions."""
     path = f"{served.url}/{bucket}/k"
     names = {"x-amz-meta-file-name": "a b.txt", "x-amz-meta-file": "1", "X-Amz-Meta-Note": "x\r\ny"}
     request = AWSRequest("PUT", path, params=names)
     S3SigV4QueryAuth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1").add_auth(request)
     assert ask(request.prepare().url, "PUT", b"")[0] == 200
-    found = s3.get_object(Bucket=bucket, Key="k")["Metadata"]
-    assert found == {"file-name": "a b.txt", "file": "1", "note": "x y"}
+    result = s3.get_object(Bucket=bucket, Key="k")["Metadata"]
+    assert result == {"file-name": "a b.txt", "file": "1", "note": "x y"}
 
 
-def test_what_strangers_wrap_is_unwrapped(s3, served, bucket):
+def test_anonymous_aws_chunked_bodies_are_decoded(s3, served, bucket):
     allowed = {"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": [
         f"arn:aws:s3:::{bucket}", f"arn:aws:s3:::{bucket}/*"
     ]}  # fmt: skip
     s3.put_bucket_policy(Bucket=bucket, Policy=json.dumps({"Statement": [allowed]}))
-    served.do(let_all_in, served.files, bucket)
+    served.do(make_world_writable, served.files, bucket)
     headers = {
         "Content-Encoding": "gzip, aws-chunked", "x-amz-decoded-content-length": "5",
         "x-amz-trailer": "x-amz-checksum-crc32",
     }  # fmt: skip
     body = b"5\r\nhello\r\n0\r\nx-amz-checksum-crc32:NhCmhg==\r\n\r\n"
     assert ask(f"{served.url}/{bucket}/k", "PUT", body, headers)[0] == 200
-    found = s3.get_object(Bucket=bucket, Key="k")
-    assert (found["Body"].read(), found["ContentEncoding"]) == (b"hello", "gzip")
+    result = s3.get_object(Bucket=bucket, Key="k")
+    assert (result["Body"].read(), result["ContentEncoding"]) == (b"hello", "gzip")
 
 
-async def let_all_in(files, bucket):
+async def make_world_writable(files, bucket):
     await files.setattr((await files.walk(bucket)).ino, mode=0o777)
 
 
 @pytest.mark.parametrize("version", ["s3", "s3v4"])
 @pytest.mark.parametrize("domain", ["s3.example", "localhost"])
-def test_buckets_are_host_names_too(s3, served, bucket, version, domain):
+def test_virtual_hosted_style(s3, served, bucket, version, domain):
     s3.put_object(Bucket=bucket, Key="a b/c", Body=b"body")
-    for url in (f"http://{domain}:{served.port}", f"http://{domain}"):  # a balancer may hide it
+    for url in (f"http://{domain}:{served.port}", f"http://{domain}"):  # a proxy may hide the port
         client = served.client(
             url=url, signature_version=version, s3={"addressing_style": "virtual"}
         )
@@ -107,13 +109,13 @@ def test_buckets_are_host_names_too(s3, served, bucket, version, domain):
         ):
             signed = urlsplit(client.generate_presigned_url(call, {"Bucket": bucket, **arguments}))
             assert signed.hostname == f"{bucket}.{domain}"
-            here = f"{served.url}{signed.path}?{signed.query}"
-            status, body, _ = ask(here, headers={"Host": signed.netloc})
+            target = f"{served.url}{signed.path}?{signed.query}"
+            status, body, _ = ask(target, headers={"Host": signed.netloc})
             assert (status, expected in body) == (200, True)
-            assert ask(here, headers={"Host": f"x{signed.netloc}"})[0] == 403
+            assert ask(target, headers={"Host": f"x{signed.netloc}"})[0] == 403
 
 
-def test_strangers_read_only_what_is_open_to_all(s3, served, bucket):
+def test_anonymous_users_read_only_public_buckets(s3, served, bucket):
     s3.create_bucket(Bucket="open")
     s3.put_object(Bucket="open", Key="a", Body=b"for all")
     assert ask(f"{served.url}/open/a")[:2] == (200, b"for all")
@@ -124,7 +126,7 @@ def test_strangers_read_only_what_is_open_to_all(s3, served, bucket):
 
 
 def signed(served, method, path, body=b"", **headers):
-    """Send a request with headers of one's own; give status and body."""
+    """Send a signed request with custom headers; return the status and body."""
     request = AWSRequest(method, served.url + path, headers=headers, data=body)
     signer = S3SigV4Auth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1")
     if "x-amz-content-sha256" in headers:
@@ -143,7 +145,7 @@ def signed(served, method, path, body=b"", **headers):
     return answer.status, answer.read()
 
 
-def test_what_is_not_there_says_its_name(s3, served, bucket):
+def test_an_unimplemented_operation_is_named_in_the_error(s3, served, bucket):
     assert code_of(s3.get_object_torrent, Bucket=bucket, Key="a") == "NotImplemented"
     status, answer = signed(served, "PUT", f"/{bucket}?website")
     assert (status, b"PutBucketWebsite" in answer) == (501, True)

@@ -1,4 +1,4 @@
-"""What the owner of a bucket says: tags, pages of other sites, what goes by itself."""
+"""Tests of S3 bucket settings: tags, CORS, lifecycle rules and ACL defaults."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -10,35 +10,35 @@ from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 
 
 def test_tags(s3, bucket):
-    here = {"Bucket": bucket, "Key": "a"}
-    etag = s3.put_object(**here, Body=b"x", Tagging="one=1&two=%20")["ETag"]
-    assert {t["Key"]: t["Value"] for t in s3.get_object_tagging(**here)["TagSet"]} == {
+    target = {"Bucket": bucket, "Key": "a"}
+    etag = s3.put_object(**target, Body=b"x", Tagging="one=1&two=%20")["ETag"]
+    assert {t["Key"]: t["Value"] for t in s3.get_object_tagging(**target)["TagSet"]} == {
         "one": "1", "two": " "
     }  # fmt: skip
-    assert s3.get_object(**here)["TagCount"] == 2
+    assert s3.get_object(**target)["TagCount"] == 2
     tags = [{"Key": "ü", "Value": ""}]
-    s3.put_object_tagging(**here, Tagging={"TagSet": tags})
-    assert s3.get_object_tagging(**here)["TagSet"] == tags
-    assert s3.head_object(**here)["ETag"] == etag
-    s3.delete_object_tagging(**here)
-    assert s3.get_object_tagging(**here)["TagSet"] == []
+    s3.put_object_tagging(**target, Tagging={"TagSet": tags})
+    assert s3.get_object_tagging(**target)["TagSet"] == tags
+    assert s3.head_object(**target)["ETag"] == etag
+    s3.delete_object_tagging(**target)
+    assert s3.get_object_tagging(**target)["TagSet"] == []
     many = [{"Key": str(number), "Value": ""} for number in range(11)]
-    assert code_of(s3.put_object_tagging, **here, Tagging={"TagSet": many}) == "BadRequest"
+    assert code_of(s3.put_object_tagging, **target, Tagging={"TagSet": many}) == "BadRequest"
     assert code_of(s3.get_bucket_tagging, Bucket=bucket) == "NoSuchTagSet"
     s3.put_bucket_tagging(Bucket=bucket, Tagging={"TagSet": tags})
     assert s3.get_bucket_tagging(Bucket=bucket)["TagSet"] == tags
 
 
 def test_attributes(s3, bucket):
-    here = {"Bucket": bucket, "Key": "a"}
-    put = s3.put_object(**here, Body=b"x" * 7, ChecksumAlgorithm="SHA256")
+    target = {"Bucket": bucket, "Key": "a"}
+    put = s3.put_object(**target, Body=b"x" * 7, ChecksumAlgorithm="SHA256")
     wanted = ["ETag", "Checksum", "ObjectSize", "StorageClass"]
-    found = s3.get_object_attributes(**here, ObjectAttributes=wanted)
-    assert (found["ETag"], found["ObjectSize"]) == (put["ETag"].strip('"'), 7)
-    assert found["Checksum"]["ChecksumSHA256"] == put["ChecksumSHA256"]
+    result = s3.get_object_attributes(**target, ObjectAttributes=wanted)
+    assert (result["ETag"], result["ObjectSize"]) == (put["ETag"].strip('"'), 7)
+    assert result["Checksum"]["ChecksumSHA256"] == put["ChecksumSHA256"]
 
 
-def test_pages_of_other_sites(s3, served, bucket):
+def test_cors(s3, served, bucket):
     rule = {
         "AllowedOrigins": ["https://*.example"], "AllowedMethods": ["GET", "PUT"],
         "AllowedHeaders": ["x-*"], "MaxAgeSeconds": 60,
@@ -51,7 +51,9 @@ def test_pages_of_other_sites(s3, served, bucket):
     assert (status, headers["access-control-allow-origin"]) == (200, "https://a.example")
     assert ask(url, "OPTIONS", headers=page | {"Origin": "https://b.other"})[0] == 403
     assert ask(url, headers=page)[2]["access-control-allow-origin"] == "https://a.example"
-    assert "access-control-allow-origin" in ask(url, "DELETE", headers=page)[2], "by what it names"
+    assert "access-control-allow-origin" in ask(url, "DELETE", headers=page)[2], (
+        "the request-method header selects the rule"
+    )
     for left_out in page:
         half = {name: value for name, value in page.items() if name != left_out}
         status, body, _ = ask(url, "OPTIONS", headers=half)
@@ -68,36 +70,36 @@ def next_millisecond() -> int:
 
 
 def sweep(served, since_ns: int, days: int) -> None:
-    """Apply lifecycle rules as if it were some days after a moment."""
+    """Apply lifecycle rules with the clock set `days` after `since_ns`."""
     later = mock.Mock(time_ns=lambda: since_ns + days * 86_400 * 10**9)
     with mock.patch.object(served.gateway.expiry, "_clock", later):
         served.do(served.gateway.expiry.look)
 
 
 @BOTH_LAYOUTS
-def test_rules_for_objects_that_go(s3, served, bucket):
+def test_lifecycle_rules_expire_matching_objects(s3, served, bucket):
     rule = {
         "ID": "old logs", "Status": "Enabled", "Expiration": {"Days": 3},
         "Filter": {"And": {"Prefix": "logs/", "Tags": [{"Key": "a", "Value": "b"}]}},
     }  # fmt: skip
-    here = {"Bucket": bucket}
-    s3.put_bucket_lifecycle_configuration(**here, LifecycleConfiguration={"Rules": [rule]})
-    assert s3.get_bucket_lifecycle_configuration(**here)["Rules"] == [rule]
+    target = {"Bucket": bucket}
+    s3.put_bucket_lifecycle_configuration(**target, LifecycleConfiguration={"Rules": [rule]})
+    assert s3.get_bucket_lifecycle_configuration(**target)["Rules"] == [rule]
     for key in ("logs/old", "logs/other", "logs//old", "else/old"):
         tagging = "a=c" if key == "logs/other" else "a=b"
-        s3.put_object(**here, Key=key, Body=b"x", Tagging=tagging)
+        s3.put_object(**target, Key=key, Body=b"x", Tagging=tagging)
     arrived_ns = next_millisecond()
-    s3.put_object(**here, Key="logs/new", Body=b"x", Tagging="a=b")
-    s3.create_multipart_upload(**here, Key="logs/part")
+    s3.put_object(**target, Key="logs/new", Body=b"x", Tagging="a=b")
+    s3.create_multipart_upload(**target, Key="logs/part")
     sweep(served, arrived_ns, days=3)
     assert keys_of(s3, bucket) == ["else/old", "logs/new", "logs/other"]
-    assert len(s3.list_multipart_uploads(**here)["Uploads"]) == 1
-    s3.delete_bucket_lifecycle(**here)
-    code = code_of(s3.get_bucket_lifecycle_configuration, **here)
+    assert len(s3.list_multipart_uploads(**target)["Uploads"]) == 1
+    s3.delete_bucket_lifecycle(**target)
+    code = code_of(s3.get_bucket_lifecycle_configuration, **target)
     assert code == "NoSuchLifecycleConfiguration"
 
 
-def test_rules_come_back_as_they_were_sent(s3, bucket):
+def test_lifecycle_rules_round_trip(s3, bucket):
     rules = [
         {"ID": "plain", "Prefix": "a/", "Expiration": {"Days": 1}},
         {"ID": "all", "Filter": {"Prefix": ""}, "Expiration": {"ExpiredObjectDeleteMarker": True}},
@@ -113,32 +115,32 @@ def test_rules_come_back_as_they_were_sent(s3, bucket):
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
     unnamed = {"Status": "Disabled", "Filter": {"Prefix": "b"}, "Expiration": {"Days": 1}}
     put(LifecycleConfiguration={"Rules": [unnamed]})
-    (found,) = s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"]
-    assert found.pop("ID")
-    assert found == unnamed
+    (result,) = s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"]
+    assert result.pop("ID")
+    assert result == unnamed
     moves = {**rules[0], "Transitions": [{"Days": 1, "StorageClass": "GLACIER"}]}
     assert code_of(put, LifecycleConfiguration={"Rules": [moves]}) == "NotImplemented"
 
 
 @BOTH_LAYOUTS
-def test_rules_for_older_versions(s3, served, bucket):
-    """A rule removes what it names: the newest ones stay, other tags, and the object itself."""
-    here = {"Bucket": bucket}
-    s3.put_bucket_versioning(**here, VersioningConfiguration={"Status": "Enabled"})
+def test_lifecycle_rules_expire_noncurrent_versions(s3, served, bucket):
+    """A lifecycle rule spares the newest versions, other tags and the current object."""
+    target = {"Bucket": bucket}
+    s3.put_bucket_versioning(**target, VersioningConfiguration={"Status": "Enabled"})
     for key, tag in (("kept", "a=b"), ("other", "a=c"), ("gone", "a=b")):
         for number in range(4):
-            s3.put_object(**here, Key=key, Body=b"%d" % number, Tagging=tag)
-    s3.delete_object(**here, Key="gone")
+            s3.put_object(**target, Key=key, Body=b"%d" % number, Tagging=tag)
+    s3.delete_object(**target, Key="gone")
 
     def sweep(**more):
         rule = {"Status": "Enabled", "Filter": {"Tag": {"Key": "a", "Value": "b"}}, **more}
-        s3.put_bucket_lifecycle_configuration(**here, LifecycleConfiguration={"Rules": [rule]})
+        s3.put_bucket_lifecycle_configuration(**target, LifecycleConfiguration={"Rules": [rule]})
         with mock.patch.object(served.gateway.expiry, "_clock") as clock:
             clock.time_ns = lambda: time.time_ns() + 2 * 86_400 * 10**9
             served.do(served.gateway.expiry.look)
-        listed = s3.list_object_versions(**here)
-        keys = [one["Key"] for one in listed.get("Versions", ())]
-        return keys, [one["Key"] for one in listed.get("DeleteMarkers", ())]
+        listed = s3.list_object_versions(**target)
+        keys = [entry["Key"] for entry in listed.get("Versions", ())]
+        return keys, [entry["Key"] for entry in listed.get("DeleteMarkers", ())]
 
     days = {"NoncurrentDays": 1, "NewerNoncurrentVersions": 2}
     assert sweep(NoncurrentVersionExpiration=days) == (
@@ -148,10 +150,10 @@ def test_rules_for_older_versions(s3, served, bucket):
     days = {"NoncurrentDays": 1}
     assert sweep(NoncurrentVersionExpiration=days) == (["kept", *["other"] * 4], ["gone"])
     assert sweep(Expiration={"ExpiredObjectDeleteMarker": True}) == (["kept", *["other"] * 4], [])
-    assert s3.get_object(**here, Key="kept")["Body"].read() == b"3"
+    assert s3.get_object(**target, Key="kept")["Body"].read() == b"3"
 
 
-def test_access_lists_that_change_nothing_are_taken(s3, bucket):
+def test_acls_that_change_nothing_are_accepted(s3, bucket):
     s3.put_object(Bucket=bucket, Key="a", Body=b"")
     mine = s3.get_object_acl(Bucket=bucket, Key="a")
     policy = {"Owner": mine["Owner"], "Grants": mine["Grants"]}
@@ -174,7 +176,7 @@ def test_access_lists_that_change_nothing_are_taken(s3, bucket):
     assert code == "AccessControlListNotSupported"
 
 
-def test_settings_that_come_at_once_all_hold(s3, served, bucket):
+def test_concurrent_settings_changes_all_persist(s3, served, bucket):
     clients = [served.client() for _ in range(3)]
     tags = {"TagSet": [{"Key": "a", "Value": "b"}]}
     for status in ("Enabled", "Suspended") * 5:
@@ -197,22 +199,22 @@ def test_buckets_are_listed_by_prefix_and_in_pages(s3, bucket) -> None:
     pages = s3.get_paginator("list_buckets").paginate(
         Prefix=f"{bucket}-", PaginationConfig={"PageSize": 2}
     )
-    found = [[one["Name"] for one in page["Buckets"]] for page in pages]
-    assert found == [names[:2], names[2:4], names[4:]]
+    result = [[entry["Name"] for entry in page["Buckets"]] for page in pages]
+    assert result == [names[:2], names[2:4], names[4:]]
 
 
-def test_no_bucket_is_made_without_the_lock_that_was_asked_for(s3, bucket) -> None:
-    here = {"Bucket": f"{bucket}-locked"}
-    assert code_of(s3.create_bucket, **here, ObjectLockEnabledForBucket=True) == "NotImplemented"
-    assert code_of(s3.head_bucket, **here) == "404"
+def test_no_bucket_is_created_if_object_lock_is_unavailable(s3, bucket) -> None:
+    target = {"Bucket": f"{bucket}-locked"}
+    assert code_of(s3.create_bucket, **target, ObjectLockEnabledForBucket=True) == "NotImplemented"
+    assert code_of(s3.head_bucket, **target) == "404"
 
 
-def test_an_owner_is_the_same_in_every_answer(s3, bucket) -> None:
-    here = {"Bucket": bucket, "Key": "k"}
-    s3.put_object(**here)
-    upload = s3.create_multipart_upload(**here)["UploadId"]
+def test_every_response_reports_the_same_owner(s3, bucket) -> None:
+    target = {"Bucket": bucket, "Key": "k"}
+    s3.put_object(**target)
+    upload = s3.create_multipart_upload(**target)["UploadId"]
     answers = [
-        s3.list_buckets(), s3.get_object_acl(**here), s3.list_parts(**here, UploadId=upload),
+        s3.list_buckets(), s3.get_object_acl(**target), s3.list_parts(**target, UploadId=upload),
         *s3.list_objects(Bucket=bucket)["Contents"],
         *s3.list_object_versions(Bucket=bucket)["Versions"],
     ]  # fmt: skip

@@ -46,10 +46,10 @@ def allows(attempt: Callable[[], object]) -> bool:
 
 
 class History:
-    """One bucket and its users."""
+    """A random sequence of S3 and mount operations by three users on one bucket."""
 
     def __init__(self, served: Served, bucket: str, seed: int) -> None:
-        self.served, self.bucket, self.chance = served, bucket, random.Random(seed)
+        self.served, self.bucket, self.rng = served, bucket, random.Random(seed)
         self.root = Mount(served, bucket)
         self.clients = {user.uid: served.client(user) for user in USERS}
         self.outcomes: Counter[tuple[str, bool]] = Counter()
@@ -72,10 +72,10 @@ class History:
         """Return the files of a key by version id; the current one is also under ``."""
         expiry, bucket = self.served.gateway.expiry, Bucket("", self.root.stat().ino, ITSELF)
         older = self.served.do(expiry._versions.of, bucket, key.encode())
-        found = {version.id: version.attr for version in older}
+        by_version = {version.id: version.attr for version in older}
         if (current := self.served.do(expiry._tree.look, bucket, key.encode())) is not None:
-            found[""] = current.attr
-        return found
+            by_version[""] = current.attr
+        return by_version
 
     def may_read(self, mount: Mount, key: str, file: Attr | None) -> bool:
         if file is None or not allows(lambda: mount.stat(f"{self.directory_of(key)}/.")):
@@ -85,7 +85,7 @@ class History:
         return allows(lambda: mount.read_inode(file.ino))
 
     def may_change(self, mount: Mount, key: str, owner: int | None) -> bool:
-        """Tell whether a user may add a file for a key, or remove one that `owner` has."""
+        """Return whether a user may add a file for a key, or remove one owned by `owner`."""
         path = f"{self.directory_of(key)}/{STAND_IN}"
         if owner is None:
             allowed = allows(lambda: mount.write(path))
@@ -114,13 +114,13 @@ class History:
     # --- steps
 
     def step(self) -> None:
-        user, key = self.chance.choice(USERS), self.chance.choice(KEYS)
+        user, key = self.rng.choice(USERS), self.rng.choice(KEYS)
         steps = (self.on_mount, self.put, self.get, self.delete, self.listing, self.upload)
-        (step,) = self.chance.choices(steps, (5, 5, 4, 3, 1, 2))
+        (step,) = self.rng.choices(steps, (5, 5, 4, 3, 1, 2))
         step(self.clients[user.uid], Mount(self.served, self.bucket, user), user, key)
 
     def on_mount(self, _s3, mount: Mount, _user: Key, key: str) -> None:
-        choice, directory = self.chance.choice, self.chance.choice(DIRECTORIES)
+        choice, directory = self.rng.choice, self.rng.choice(DIRECTORIES)
         path = key if key.endswith("f") else "f"
         with suppress(FsError):
             choice([
@@ -141,15 +141,15 @@ class History:
 
     def some_version(self, key: str) -> tuple[dict[str, str], Attr | None]:
         files = self.files_of(key)
-        version = self.chance.choice(["", *sorted(files)])
+        version = self.rng.choice(["", *sorted(files)])
         if version == "null" and "" in files:
-            version = ""  # the current one may be called so, too
+            version = ""  # the current version may also have the id null
         named = {"VersionId": version} if version else {}
         return {"Bucket": self.bucket, "Key": key, **named}, files.get(version)
 
     def get(self, s3, mount: Mount, _user: Key, key: str) -> None:
         where, file = self.some_version(key)
-        read = self.chance.choice([s3.get_object, s3.head_object, s3.get_object_tagging])
+        read = self.rng.choice([s3.get_object, s3.head_object, s3.get_object_tagging])
         self.check("get", lambda: read(**where), allowed=self.may_read(mount, key, file))
 
     def delete(self, s3, mount: Mount, _user: Key, key: str) -> None:
@@ -181,7 +181,7 @@ class History:
             self.check("upload", start, allowed=self.may_change(mount, key, None))
             return
         upload, owner, parts = self.uploads[0]
-        if self.chance.random() < 0.7:
+        if self.rng.random() < 0.7:
             allowed = user == owner and self.may_replace(mount, upload["Key"])
             ended = self.check("upload", lambda: complete(s3, upload, parts), allowed=allowed)
         else:

@@ -1,4 +1,4 @@
-"""Uploads in parts: joined whole, in order, once; nothing of them is left."""
+"""Tests that multipart uploads complete atomically, in order and once, leaving no parts."""
 
 import base64
 import hashlib
@@ -37,7 +37,7 @@ def complete(s3, upload, parts, **more):
     return s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts}, **more)
 
 
-def test_a_slow_join_keeps_its_client_waiting(
+def test_a_slow_completion_keeps_the_connection_alive(
     served: Served, bucket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     s3, hasty = served.client(), served.client(read_timeout=1)
@@ -80,19 +80,19 @@ def test_parts_become_one_object(s3, served, bucket):
     )  # fmt: skip
     second = s3.get_object(Bucket=bucket, Key="d/whole", PartNumber=2)
     assert (second["PartsCount"], second["Body"].read()) == (3, BODIES[1])
-    assert complete(s3, upload, parts)["ETag"] == done["ETag"]  # the answer was lost
+    assert complete(s3, upload, parts)["ETag"] == done["ETag"]  # a retry after a lost response
     names = served.do(served.files.list_directory, f"/{bucket}")
     assert [entry.name for entry in names] == [b"d"]
 
 
-def test_parts_that_do_not_fit_are_refused(s3, bucket):
+def test_invalid_part_lists_are_refused(s3, bucket):
     upload = begin(s3, bucket)
-    one, two, three = parts = send(s3, upload)
+    first, second, third = parts = send(s3, upload)
     for wanted, code in (
-        ([two, one], "InvalidPartOrder"),
-        ([one, {"PartNumber": 9, "ETag": '"x"'}], "InvalidPart"),
-        ([{**one, "ETag": three["ETag"]}], "InvalidPart"),
-        ([one, three, {**two, "PartNumber": 4}], "InvalidPart"),
+        ([second, first], "InvalidPartOrder"),
+        ([first, {"PartNumber": 9, "ETag": '"x"'}], "InvalidPart"),
+        ([{**first, "ETag": third["ETag"]}], "InvalidPart"),
+        ([first, third, {**second, "PartNumber": 4}], "InvalidPart"),
     ):
         assert code_of(complete, s3=s3, upload=upload, parts=wanted) == code
     small = begin(s3, bucket, "small")
@@ -123,17 +123,17 @@ def test_each_part_of_an_object_has_its_checksum(s3, bucket) -> None:
     complete(s3, upload, send(s3, upload, ChecksumAlgorithm="SHA256"))
     sums = [base64.b64encode(hashlib.sha256(body).digest()).decode() for body in BODIES]
     s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/whole")
-    for here in ({"Bucket": bucket, "Key": key} for key in ("whole", "copy")):
-        parts = s3.get_object_attributes(**here, ObjectAttributes=["ObjectParts"])["ObjectParts"]
+    for target in ({"Bucket": bucket, "Key": key} for key in ("whole", "copy")):
+        parts = s3.get_object_attributes(**target, ObjectAttributes=["ObjectParts"])["ObjectParts"]
         assert [part["ChecksumSHA256"] for part in parts["Parts"]] == sums
-        second = s3.get_object(**here, PartNumber=2, ChecksumMode="ENABLED")
+        second = s3.get_object(**target, PartNumber=2, ChecksumMode="ENABLED")
         assert (second["ChecksumSHA256"], second["Body"].read()) == (sums[1], BODIES[1])
-        some = s3.head_object(**here, Range="bytes=0-9", ChecksumMode="ENABLED")
+        some = s3.head_object(**target, Range="bytes=0-9", ChecksumMode="ENABLED")
         assert "ChecksumSHA256" not in some
 
 
 @pytest.mark.parametrize("name", sorted(checksum_join.JOINED))
-def test_a_sum_follows_from_those_of_the_parts(name):
+def test_the_combined_crc_equals_the_crc_of_the_whole(name):
     def of(data):
         digest = digests.make(name)
         digest.update(data)
@@ -160,11 +160,11 @@ def test_parts_copied_from_objects(s3, bucket):
         assert code == ("InvalidRange" if wrong.endswith("9") else "InvalidArgument"), wrong
     complete(s3, upload, parts)
     assert s3.get_object(Bucket=bucket, Key="whole")["Body"].read() == BODIES[0] + b"a" * 10
-    told = s3.get_object_attributes(
+    attributes = s3.get_object_attributes(
         Bucket=bucket, Key="whole", ObjectAttributes=["ObjectParts"], PartNumberMarker=1, MaxParts=9
     )["ObjectParts"]
-    assert (told["TotalPartsCount"], told["IsTruncated"]) == (2, False)
-    assert told["Parts"] == [{"PartNumber": 2, "Size": 10}]
+    assert (attributes["TotalPartsCount"], attributes["IsTruncated"]) == (2, False)
+    assert attributes["Parts"] == [{"PartNumber": 2, "Size": 10}]
 
 
 def test_the_sdk_sends_a_large_file_in_parts(s3, bucket, tmp_path):
@@ -176,7 +176,7 @@ def test_the_sdk_sends_a_large_file_in_parts(s3, bucket, tmp_path):
     assert (tmp_path / "back").read_bytes() == body
 
 
-def test_uploads_that_nobody_ended_do_not_keep_a_bucket(s3):
+def test_incomplete_uploads_do_not_prevent_bucket_deletion(s3):
     s3.create_bucket(Bucket="left-over")
     uploads = [begin(s3, "left-over", key) for key in ("a", "b/c")]
     send(s3, uploads[0])
@@ -189,17 +189,17 @@ def test_uploads_that_nobody_ended_do_not_keep_a_bucket(s3):
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_uploads_by_pages_and_folded(s3, bucket, size):
+def test_upload_listings_with_pages_and_a_delimiter(s3, bucket, size):
     for key in ("a/1", "a/2", "b", "c/1", "d"):
         begin(s3, bucket, key)
     pages = s3.get_paginator("list_multipart_uploads").paginate(
         Bucket=bucket, Delimiter="/", PaginationConfig={"PageSize": size}
     )
-    found = []
+    listed = []
     for page in pages:
-        found += [one["Prefix"] for one in page.get("CommonPrefixes", [])]
-        found += [one["Key"] for one in page.get("Uploads", [])]
-    assert sorted(found) == ["a/", "b", "c/", "d"]
+        listed += [entry["Prefix"] for entry in page.get("CommonPrefixes", [])]
+        listed += [entry["Key"] for entry in page.get("Uploads", [])]
+    assert sorted(listed) == ["a/", "b", "c/", "d"]
 
 
 def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
@@ -209,4 +209,4 @@ def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
         clients = [served.client() for _ in range(3)]
         with ThreadPoolExecutor(3) as pool:
             done = list(pool.map(complete, clients, [upload] * 3, [parts] * 3))
-        assert len({one["ETag"] for one in done}) == 1
+        assert len({entry["ETag"] for entry in done}) == 1

@@ -1,4 +1,4 @@
-"""Patterns mean what their regular expressions mean, without the time that those take."""
+"""Tests that wildcard patterns match like regular expressions, without backtracking."""
 
 import re
 
@@ -12,14 +12,16 @@ from tests.unit.damage import quickly, seeded
 
 @settings(seeded, max_examples=200)
 @given(st.text("ab*?.", max_size=6), st.text("ab?\n", max_size=6), st.sampled_from([".", r"\?"]))
-def test_as_a_regular_expression(pattern: str, text: str, mark: str) -> None:
+def test_matching_agrees_with_a_regular_expression(pattern: str, text: str, mark: str) -> None:
     expression = re.escape(pattern).replace(r"\*", ".*").replace(r"\?", mark)
     marks = mark == "."
-    for one in (text, pattern.replace("*", text), pattern.replace("*", "")[1:]):
-        assert fits(pattern, one, marks=marks) == bool(re.fullmatch(expression, one, re.DOTALL))
+    for candidate in (text, pattern.replace("*", text), pattern.replace("*", "")[1:]):
+        assert fits(pattern, candidate, marks=marks) == bool(
+            re.fullmatch(expression, candidate, re.DOTALL)
+        )
 
 
 @pytest.mark.parametrize("pattern", ["*a" * 1000 + "*b*", "*?a" * 1000 + "*b*", f"*{'a' * 9000}b*"])
-def test_stars_take_no_time(pattern: str) -> None:
+def test_many_stars_match_quickly(pattern: str) -> None:
     with quickly():
         assert not fits(pattern, "a" * 32_000)

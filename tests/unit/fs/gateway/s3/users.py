@@ -63,7 +63,7 @@ class Users:
         self.served.do(partial(self.served.files.setattr, self.stat(path).ino, **attributes))
 
     def mount_reads(self, user: Key, path: str) -> bool:
-        """Tell whether a user can open a file for reading on a mount."""
+        """Return whether a user can open a file for reading on a mount."""
         files, caller = self.served.files, Caller(user.uid, user.gid)
 
         async def read() -> None:
@@ -86,7 +86,7 @@ def serve_users() -> Iterator[Users]:
 
 
 def may(call: Any, bucket: str, key: str = "", **more: Any) -> bool:
-    """Tell whether a request succeeds; any failure other than a 403 is raised."""
+    """Return whether an S3 request succeeds; any failure other than a 403 is raised."""
     try:
         call(Bucket=bucket, **({"Key": key} if key else {}), **more)
     except ClientError as error:
